@@ -131,8 +131,8 @@ pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> V
     steps
 }
 
-/// Returns a deletion for each key below a managed prefix that the directory lacks. If a prefix loses more keys than it keeps, its
-/// deletions are marked as a mass deletion.
+/// Returns a deletion for each key below a managed prefix that the directory lacks, except for coordination keys and skipped keys. If
+/// a prefix loses more keys than it keeps, its deletions are marked as a mass deletion.
 fn plan_deletions(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> Vec<ApplyStep> {
     let mut deleted = Vec::new();
     let mut deleted_minus_kept: HashMap<&str, i64> = HashMap::new();

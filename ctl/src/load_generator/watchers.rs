@@ -57,8 +57,8 @@ pub(crate) async fn run(
     Ok(measured)
 }
 
-/// Performs one write, and waits for the responses of all watchers. The round lasts until the last response, and fails if one of them
-/// fails. Returns the connections for the next round.
+/// Performs one write, and waits for the responses of all watchers. The round lasts until the last response, and is recorded as failed
+/// if one of them fails. Returns the connections for the next round.
 async fn write_and_await_watchers(
     links: Vec<FailoverConnection>,
     index: u64,

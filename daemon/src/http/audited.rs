@@ -147,7 +147,8 @@ pub(crate) async fn transfer_leadership(
 }
 
 /// Runs an operation that deletes everything under these prefixes, and records the client. `is_done` returns whether a result means that
-/// the operation had an effect. A deletion of many or all keys is always recorded, and a smaller one once per day.
+/// the operation had an effect. A deletion of many or all keys is always recorded. A smaller one is recorded if it succeeds, once per
+/// day for each client and top-level prefix.
 pub(crate) async fn audit_deletion<T, E: Display>(
     context: &MemberContext,
     request: &ApiRequest<'_>,

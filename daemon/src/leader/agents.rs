@@ -319,8 +319,8 @@ fn desired_host(
     }
 }
 
-/// Decides the health of the hosts. A host is passing as soon as it is heard. A silent host turns critical, except during the grace period
-/// of an outage of many hosts.
+/// Decides the health of the hosts. A host is passing as soon as it is heard. A silent host turns critical, but during the grace period
+/// of an outage of many hosts only if it is shutting down.
 fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
     let expected = || hosts.iter().filter(|host| !host.is_critical && !host.is_shutting_down);

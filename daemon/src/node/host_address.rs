@@ -104,8 +104,8 @@ pub(super) async fn keep_address_current(
 
 /// Writes the address if the catalog has another one. Returns the pause before the next comparison.
 ///
-/// A chosen address comes first: the one that `node.address` selects or, without that setting, an earlier one that the host still has.
-/// If there is none, the host proposes the address from which it reaches its server.
+/// With `node.address`, the host uses the address that it selects, and fails if none matches. Without that setting, it uses an earlier
+/// address that it still has or, if it has lost the known one, proposes the address from which it reaches its server.
 async fn write_address_if_changed(
     catalog: &RemoteCatalog,
     upstream: &Upstream,

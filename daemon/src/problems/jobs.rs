@@ -40,7 +40,7 @@ struct JobFailure {
     cause: &'static str,
 }
 
-/// Returns `None` if the job has succeeded or still runs, and is not overdue.
+/// Returns `None` if the job is not overdue, and either still runs or has succeeded with a start that is not in the future.
 fn failure_of(run: &JobRun, is_running: bool, now_ms: u64) -> Option<JobFailure> {
     let JobRun { host, started, exit_code, next_due_by } = run;
     let deadline_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);

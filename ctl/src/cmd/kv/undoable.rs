@@ -27,8 +27,9 @@ pub(super) struct WriteOutcome {
     pub(super) is_undoable: bool,
 }
 
-/// Sends a change of a key or a tree, first on the condition that it can be undone. If the server refuses that, this prints a note, asks a
-/// user at a terminal, and sends the change without the condition. `what` names the change in the prompt.
+/// Sends a change of a key or a tree. At a terminal, and for a tree, it is first sent on the condition that it can be undone. If the
+/// server refuses that, this warns and asks a user at a terminal, except for a local write to an excluded key, and then sends it without
+/// the condition. `what` names the change in the prompt.
 pub(super) async fn send(
     kind: MutationKind,
     key: &Key,

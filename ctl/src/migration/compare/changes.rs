@@ -31,7 +31,7 @@ impl<'s> PostCopyChangeDetector<'s> {
         Self { scope, is_changed_by_service: BTreeMap::new(), acl_lists: None }
     }
 
-    /// Returns whether a client has changed the token or the subject of the request since the copy.
+    /// Returns whether the difference may be due to a change of the token or the subject since the copy, or to a lock on the key.
     pub(super) async fn explains_difference(
         &mut self,
         content: &RequestKind,

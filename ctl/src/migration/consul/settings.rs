@@ -366,8 +366,8 @@ fn setting_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Find
     }
 }
 
-/// Returns the findings on one setting: one finding, or those of its blocks. The first arm that matches applies, so a setting that is
-/// disabled or overridden is no loss.
+/// Returns the findings on one setting: one finding, or those of its blocks. The first arm that matches applies, so the exceptions for
+/// disabled and overridden settings precede the losses.
 fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
     vec![match rule {
         CheckedPerBlock(_) if value.objects().is_empty() && is_empty_or_disabled(value) => {

@@ -278,8 +278,8 @@ impl GenerationManager {
                 return Err(GenerationError::ChangedSinceStop { path });
             }
         }
-        // The trust file is removed before any page is read: a damaged page can end the process in many ways, and the next start must not
-        // read it again.
+        // The trust file is removed before LMDB opens the generation: a damaged page can end the process in many ways, and the next start
+        // must not read it again.
         let path = self.dir.join(TRUST_FILE);
         durable::remove(&path).map_err(|source| file_error("remove", &path)(io::Error::other(source)))?;
         let generation = self.open_dir(number)?;

@@ -165,7 +165,7 @@ impl Enroller {
         received.respond(&response.encode(), bootstrap_token)
     }
 
-    /// Admits or refuses a request to join, and records the decision in the audit log.
+    /// Admits, refuses or redirects a request to join. Records refusals, and admissions of hosts, in the audit log.
     async fn decide(
         &self,
         joiner: &Joiner,

@@ -192,8 +192,9 @@ async fn request_join(
             }
         };
         let response = JoinResponse::decode(&response);
-        let is_from_member = matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. }));
-        if is_from_member {
+        let is_declined_by_member =
+            matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. }));
+        if is_declined_by_member {
             promise.withhold();
         }
         match response {

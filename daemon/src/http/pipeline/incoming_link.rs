@@ -46,7 +46,7 @@ pub(super) fn admit<'l>(
                 link.label
             ))
         })?;
-    // A write without `Content-Length` reserves the size of the largest transaction.
+    // Without `Content-Length`, a `GET` or `DELETE` reserves nothing, and any other request the size of the largest transaction.
     let stated = request.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let is_read = route.method == Method::Get || route.method == Method::Delete;
     let unstated = if is_read { 0 } else { usize::try_from(host.limits.current().txn_bytes_max).unwrap_or(usize::MAX) };

@@ -37,8 +37,8 @@ enum InstallError {
     WriteRestoredState(#[from] io::Error),
 }
 
-/// Creates a node in the empty data directory from the archive at `path`. The node is built as a draft, which is published only when it is
-/// complete.
+/// Creates a node from the archive at `path`, in a data directory that contains none. The node is built as a draft, which is published
+/// only when it is complete.
 pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
     require_no_node(data_dir)?;

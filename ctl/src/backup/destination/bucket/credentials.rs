@@ -39,7 +39,8 @@ fn user_file_with_profile() -> Option<PathBuf> {
     if parse_ini_section(&text, &profile).is_empty() { None } else { Some(path) }
 }
 
-/// Returns the file to take the keys from, or `None` if there is none, or if the variables already contain the keys.
+/// Returns the file to take the keys from. The user's file with the named profile comes first. Otherwise the result is `None` if the
+/// variables contain the keys, or if there is no file.
 fn choose_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
     if let Some(user_file) = user_file_with_profile() {
         return Some(user_file);

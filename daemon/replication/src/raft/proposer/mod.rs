@@ -426,7 +426,7 @@ impl Proposer {
         if !self.replica.claims_leadership() || self.replica.is_fenced() {
             return Err(PeerRefusal::NotLeader);
         }
-        // A group does not wait for admission: the follower has admitted it, and its small commands would wait as well.
+        // A group does not wait for admission, because the follower has admitted it. If it waited, so would the follower's small commands.
         let share = if command.len() <= GROUPABLE_BYTES_MAX || group::is_group(&command) {
             self.queue.budget.reserve(command.len())
         } else {

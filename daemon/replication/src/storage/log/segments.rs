@@ -159,7 +159,7 @@ fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSu
     let last_purged = decode_position(&state.purged).map_err(in_field("purged index"))?;
     let identity = identity_of(state).map_err(in_field("identity"))?;
 
-    // The checksum of every batch was correct. The callback cannot fail, so `last` and `membership` keep their first error.
+    // The checksum of every batch was correct. The callback cannot fail, so errors are kept in `last` and `membership` until it ends.
     let mut sizes = LogSizes::default();
     let mut last = None;
     let mut membership = Ok(None);

@@ -304,8 +304,9 @@ impl AnswerStore {
             .is_some_and(|entry| entry.answer.is_some() && !entry.is_subscribed_or_resubscribing())
     }
 
-    /// Returns the reply from the last answer, unless that is too old or another server may still answer. A stored "no such name" is only
-    /// used while it is subscribed, so that clients do not take an outage for a missing service.
+    /// Returns the reply from the last answer, unless that is too old. An answer that is neither subscribed nor from a link is only used
+    /// after all servers have failed. A stored "no such name" is only used while it is subscribed, so that clients do not take an outage
+    /// for a missing service.
     pub(in crate::dns) fn reply_from_stored_answer(
         &mut self,
         request: &Request,

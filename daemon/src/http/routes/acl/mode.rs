@@ -73,8 +73,8 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
     Ok(request.respond_json(&mode_response(context).await?))
 }
 
-/// Stores the settings that the request names, and then the mode, each as its own audited change. Entering `watch`, or `on` from `off`,
-/// clears the recorded refusals.
+/// Stores the settings that the request names, and then the mode, each as its own audited change. Any request for `watch`, and a change
+/// from `off` to `on`, clears the recorded refusals.
 pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, REQUEST_LIMIT).await?;
     let request: ModeRequest = object::parse_konsul_body(&text)
