@@ -132,6 +132,7 @@ fn parse_pem_key(text: &str) -> Result<DecodingKey, JwtError> {
     match info.parsed().map_err(|_| JwtError::InvalidPem)? {
         PublicKey::RSA(_) => Ok(DecodingKey::from_rsa_der(bytes)),
         PublicKey::EC(_) => Ok(DecodingKey::from_ec_der(bytes)),
+        // The parser has no variant for Ed25519, whose keys have 32 bytes.
         _ if bytes.len() == 32 => Ok(DecodingKey::from_ed_der(bytes)),
         _ => Err(JwtError::InvalidPem),
     }

@@ -167,7 +167,7 @@ async fn run_agent(
         Err(error) => return report_failure(&error, EXIT_FAILED),
     };
     let end = running.until_stopped(&stop).await;
-    // An operator may have given a token for the next start to a host that leaves.
+    // A host that leaves restarts if an operator has given it a token for its next cluster.
     let has_token = running.drain(end).await;
     if has_token && end == ExitReason::LeftCluster {
         return restart_unless_stopped(&stop);
@@ -188,7 +188,8 @@ fn exit_or_restart(end: ExitReason, stop: &CancellationToken) -> ExitCode {
     }
 }
 
-/// Starts this binary again. Returns the exit code if the service manager does that.
+/// Replaces this process by a new run of the binary. Returns an exit code instead if a stop was requested, if a service manager does the
+/// restart, or if the replacement fails.
 fn restart_unless_stopped(stop: &CancellationToken) -> ExitCode {
     trace::flush();
     telemetry::flush();

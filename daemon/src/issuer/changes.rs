@@ -42,6 +42,7 @@ impl ClientChange {
 impl Issuer {
     /// Adds a tenant and generates its keys.
     pub async fn create_tenant(&self, new: &NewTenant<'_>) -> Result<(), IssuerError> {
+        // Fails early if this node has no CA with which to seal keys.
         self.inner.signer.sealer()?;
         let lifetime = new.token_lifetime.unwrap_or(TOKEN_TTL_DEFAULT);
         let now_ms = self.now_ms();
@@ -79,7 +80,7 @@ impl Issuer {
             remove_tenant(&*self.inner.tenant_store.tenants_in(&view)?)?;
             clients_in(&view, name)?
         };
-        // The tenant itself is deleted last, so that an interrupted deletion can be repeated.
+        // An empty value stands for a deleted record. The tenant itself is deleted last, so that an interrupted deletion can be repeated.
         self.inner.tenant_store.update_record(&key_set_record_key(name), |_, _| Ok(Vec::new())).await?;
         for (id, _) in clients {
             self.inner.tenant_store.update_record(&client_record_key(name, &id), |_, _| Ok(Vec::new())).await?;
@@ -131,6 +132,7 @@ impl Issuer {
         Ok(())
     }
 
+    /// Applies `change` to a stored client. Fails if the tenant or the client does not exist.
     async fn change_client(
         &self,
         tenant: &str,

@@ -57,10 +57,12 @@ struct CheckedTokenRequest {
     audiences: Vec<String>,
 }
 
-/// Returns the scopes and the audiences of the token.
+/// Checks the client's secret, and returns the scopes and the audiences of the token. By default, a token has all scopes of the client, and
+/// its first audience.
 fn authorize_request(client: Option<Client>, grant: &TokenRequest) -> Result<(Vec<String>, Vec<String>), GrantError> {
     let client = client.ok_or(GrantError::InvalidClient)?;
-    if !client.is_enabled || !client.secrets.iter().any(|secret| secret.hash == grant.secret_hash) {
+    let is_authenticated = client.is_enabled && client.secrets.iter().any(|secret| secret.hash == grant.secret_hash);
+    if !is_authenticated {
         return Err(GrantError::InvalidClient);
     }
     let scopes = grant.scopes.clone().unwrap_or_else(|| client.scopes.clone());
@@ -132,6 +134,7 @@ impl Issuer {
         }
     }
 
+    /// Issues a token on this node. A follower that cannot unseal the signing key asks the leader instead.
     async fn issue_or_forward(&self, grant: &TokenRequest) -> Result<IssuedToken, GrantError> {
         match self.issue_locally(grant).await {
             Ok(issued) => issued,

@@ -70,6 +70,7 @@ pub(super) fn generate() -> Result<KeyPair, KeyPairError> {
     let dp = key.dp().ok_or(KeyPairError::IncompleteKey)?;
     let dq = key.dq().ok_or(KeyPairError::IncompleteKey)?;
     let qinv = key.crt_coefficient().ok_or(KeyPairError::IncompleteKey)?;
+    // The private key is stored as these numbers, in the order that `SigningKey::from_rsa_components` expects.
     let numbers = [key.n().as_ref(), key.e(), key.d(), p.as_ref(), q.as_ref(), dp, dq, &qinv];
     let numbers = numbers.map(|number| strip_leading_zeros(&number.to_be_bytes()));
     let mut secret = Writer::new();

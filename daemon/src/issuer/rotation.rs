@@ -23,7 +23,8 @@ impl Issuer {
     pub async fn rotate(&self, tenant: &str, reason: RotationReason) -> Result<(), IssuerError> {
         let rotated = self.rotate_locally(tenant, reason).await;
         let lacks_sealing_key = matches!(rotated, Err(IssuerError::Sealing(ClusterCaError::NoSealingKey { .. })));
-        if !lacks_sealing_key || self.inner.consensus.leader_contact().is_leader {
+        let should_ask_leader = lacks_sealing_key && !self.inner.consensus.leader_contact().is_leader;
+        if !should_ask_leader {
             return rotated;
         }
         let request = MemberRequest::Rotate { tenant: tenant.to_owned(), reason };

@@ -190,7 +190,8 @@ impl AgentMonitor {
         write_changes(&self.deps, due_changes).await
     }
 
-    /// Returns the plan for the cached hosts, if it changes none of them and the catalog has not changed. If not, drops the cache.
+    /// Plans from the cached hosts, without reading the catalog. Returns `None`, and leaves the cache empty, if the catalog has to be read:
+    /// there is no cache, the catalog has changed, or the plan would change a host.
     fn plan_from_cache(&mut self, times: HealthTiming) -> Option<HealthPlan> {
         let has_catalog_changed = self.host_subscription.next().now_or_never().is_some();
         if has_catalog_changed {
@@ -231,8 +232,8 @@ impl AgentMonitor {
     }
 }
 
-/// Writes the changes, but none that is due to silence while the other voters cannot reach this leader. Continues after an error, and
-/// returns the first one.
+/// Writes the changes. While the other voters cannot reach this leader, skips those that are due to silence, and reports that as an error.
+/// Continues after an error, and returns the first one.
 async fn write_changes(deps: &LeaderDeps, mut due_changes: Vec<HostChange>) -> Result<(), String> {
     let mut written = Ok(());
     if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&deps.consensus).await {
@@ -298,7 +299,8 @@ fn critical_output(known: &CatalogRows<'_>, status: Option<CheckStatus>, heard_m
     }
 }
 
-/// Returns the intended rows of a host. Its first address is the one from which it joined. The host itself registers a new one.
+/// Returns the intended rows of an agent's host. Its id derives from its key. It keeps the address that the catalog has under this id,
+/// because the host registers a new one itself. Without one, it gets the address from which it joined.
 fn desired_host(
     agent: &AgentHost<'_>,
     known: &CatalogRows<'_>,

@@ -7,13 +7,13 @@ use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until `stop`, the end of the term.
+/// Advances the rotation of the CA until `stop`, the end of the term. A repeated error is not logged again.
 pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
-    let mut reported = None;
+    let mut last_error = None;
     while !stop.is_cancelled() {
         let Some(stepped) = stop.run_until_cancelled(advance_rotation(&ca)).await else { return };
         let failed = stepped.err().map(|error| chain(&error));
-        if failed != reported
+        if failed != last_error
             && let Some(error) = &failed
         {
             tracing::warn!(
@@ -21,7 +21,7 @@ pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
                 "the replacement of the certificate authority does not continue; the leader tries again"
             );
         }
-        reported = failed;
+        last_error = failed;
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }

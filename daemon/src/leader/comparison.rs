@@ -34,18 +34,20 @@ struct StateComparisonTask {
 }
 
 impl StateComparisonTask {
+    /// Compares the states at the configured interval, if there is one, and whenever a fenced member waits for a comparison. Between
+    /// comparisons, writes each new mismatch to the audit.
     async fn run_loop(&mut self) {
         let interval = self.deps.config.comparison_interval;
         let began = Instant::now();
-        let mut due = interval.map(|interval| began + interval.min(INITIAL_DELAY));
-        let mut not_before = began;
+        let mut next_regular_at = interval.map(|interval| began + interval.min(INITIAL_DELAY));
+        let mut accepts_requests_at = began;
         loop {
             let is_requested = self.deps.consensus.state_comparer().any_member_needs_fence_recheck().await
-                && Instant::now() >= not_before;
-            if is_requested || due.is_some_and(|due| Instant::now() >= due) {
+                && Instant::now() >= accepts_requests_at;
+            if is_requested || next_regular_at.is_some_and(|at| Instant::now() >= at) {
                 self.compare().await;
-                due = interval.map(|interval| Instant::now() + interval);
-                not_before = Instant::now() + RETRY_DELAY;
+                next_regular_at = interval.map(|interval| Instant::now() + interval);
+                accepts_requests_at = Instant::now() + RETRY_DELAY;
             }
             tokio::select! {
                 // The sender lives as long as this node's consensus.

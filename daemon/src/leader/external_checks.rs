@@ -28,7 +28,7 @@ pub(super) async fn run(deps: LeaderDeps, clock: LeaderClock, stop: Cancellation
         loop {
             let begun = Instant::now();
             if !clock.is_running() {
-                // The checks of a leader that is cut off would fail although their hosts work.
+                // This leader is cut off, so its checks would fail although their hosts work. Dropping them stops them.
                 scan = HostScan::default();
                 running = RunningExternalChecks::default();
             } else if let Err(error) = follow_catalog(&deps, &mut scan, &mut running).await {
@@ -40,6 +40,8 @@ pub(super) async fn run(deps: LeaderDeps, clock: LeaderClock, stop: Cancellation
     stop.run_until_cancelled(follow).await;
 }
 
+/// Reads the hosts again if the catalog has changed since `scan`, and updates the running checks. After an error, `scan` is unchanged, so
+/// that the next call tries again.
 async fn follow_catalog(
     deps: &LeaderDeps,
     scan: &mut HostScan,

@@ -11,7 +11,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed transfer, because each attempt costs this leader its lease.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs until `stop`.
+/// Checks this node for faults while it leads, until `stop`. Each check returns the pause before the next one, and a change of leadership
+/// resets that pause.
 pub(super) async fn run(consensus: &Consensus, stop: &CancellationToken) {
     let mut changes = consensus.leadership_changes();
     let mut pause = POLL_INTERVAL;

@@ -173,12 +173,13 @@ pub(super) async fn propose(consensus: &Consensus, write: &CatalogWrite<'_>) -> 
     consensus.propose(write).await.map(drop).map_err(|error| chain(&error))
 }
 
+/// Returns the hosts that the cluster itself has registered, and that are now neither members nor agents. `members` has lowercase names.
 fn former_members(view: &View, members: &BTreeSet<String>) -> Result<Vec<String>, StateError> {
     let mut former = Vec::new();
     for node in view.nodes()? {
         let name = node.value.name;
-        let belongs = members.contains(&name.to_ascii_lowercase()) || view.agent_host(name)?.is_some();
-        if !belongs
+        let is_member_or_agent = members.contains(&name.to_ascii_lowercase()) || view.agent_host(name)?.is_some();
+        if !is_member_or_agent
             && view.check(name, SERF_HEALTH)?.is_some_and(|check| check.value.origin == RegistrationOrigin::Cluster)
         {
             former.push(name.to_owned());
@@ -327,6 +328,7 @@ impl DesiredHost {
         }
         let has_other_id =
             known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
+        // An earlier host with this name has to be marked as critical first, unless it already is: see `propose_update`.
         let replaces_node_id = has_other_id && known_status.is_some_and(|status| status != CheckStatus::Critical);
         let client_fields = if is_same_host { None } else { Some(client_fields) };
         Ok(Some(HostUpdate { status, replaces_node_id, client_fields }))

@@ -14,9 +14,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after an expiry that was not committed, and while no majority answers.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Runs until `stop`, the end of the term.
+/// Loads the sessions, and then expires them until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, term: u64, clock: LeaderClock, stop: CancellationToken) {
-    // Loading is not cancelled, because it would outlast the term.
+    // Retries until the load succeeds. `stop` does not interrupt a load, because its blocking thread would continue after the term.
     while !stop.is_cancelled()
         && let Err(error) = load_sessions(&deps, clock.clone()).await
     {

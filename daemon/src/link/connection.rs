@@ -204,12 +204,12 @@ impl Connection<'_> {
         Ok(upstream.with_server_wait_timeout(SERVER_WAIT_TIMEOUT))
     }
 
-    /// Uses the addresses that any server of this cluster has stored.
+    /// Passes the stored addresses of the link to `upstream` whenever a server of this cluster changes the link. Never returns.
     async fn follow_addresses(&self, upstream: &Upstream) {
         let mut changes = self.deps.consensus.watches().subscribe(vec![all_links_topic()]);
         let mut known = None;
         loop {
-            // Other changes must not undo what a heartbeat has reported while this cluster could not store it.
+            // A change of another link is ignored. It must not undo addresses from a heartbeat that this cluster could not store.
             if let Some(stored) = self.stored()
                 && known.as_ref() != Some(&stored)
             {
@@ -263,6 +263,8 @@ impl Connection<'_> {
         }
     }
 
+    /// Records the round-trip time and the policy index of a heartbeat. Notifies the receivers of the status only if the policy has
+    /// changed.
     fn record_response(&self, upstream: &Upstream, heartbeat: &LinkHeartbeat, took: Duration) {
         upstream.record_revocation_index(Index::new(heartbeat.policy_index));
         self.status.send_if_modified(|status| {
@@ -273,10 +275,13 @@ impl Connection<'_> {
             status.round_trip = Some(round_trip);
             self.metrics.set_round_trip(&self.id.datacenter, round_trip);
             let before = std::mem::replace(&mut status.policy_index, upstream.revocation_index());
-            before != Index::ZERO && before != status.policy_index
+            let is_first_policy = before == Index::ZERO;
+            !is_first_policy && before != status.policy_index
         });
     }
 
+    /// Sets the state and its cause, and logs a change of the state. Notifies the receivers of the status only of a change from or to a
+    /// state in which the link is down.
     fn set_state(&self, state: LinkState, cause: String) {
         let datacenter = self.id.datacenter.as_str();
         self.metrics.set_up(datacenter, state == LinkState::Up);

@@ -55,21 +55,29 @@ pub enum FailoverOutcome<T> {
     Unknown(String),
 }
 
-/// Returns the first response with instances that stay, or else the first one with any. Without one, "none" counts only if every
-/// datacenter has said so. All are asked at once, so that several silent ones take no longer than one.
+/// Returns the best outcome, in this order: the first `Found`, the first `OnlyDrained`, the first `Unknown`, the last `NoInstances`. So the
+/// result is `NoInstances` only if every datacenter has said so, and `None` only without attempts.
+///
+/// All datacenters are asked at once, so that several silent ones take no longer than one.
 pub async fn first_with_instances<T>(
     mut attempts: FuturesOrdered<impl Future<Output = FailoverOutcome<T>>>,
 ) -> Option<FailoverOutcome<T>> {
     use FailoverOutcome::{Found, NoInstances, OnlyDrained, Unknown};
-    let mut result = None;
+    let mut best: Option<FailoverOutcome<T>> = None;
     while let Some(outcome) = attempts.next().await {
-        match (&outcome, &result) {
-            (Found(_), _) => return Some(outcome),
-            (_, Some(OnlyDrained(_))) | (NoInstances(_) | Unknown(_), Some(Unknown(_))) => {}
-            (OnlyDrained(_) | NoInstances(_) | Unknown(_), _) => result = Some(outcome),
+        if matches!(outcome, Found(_)) {
+            return Some(outcome);
+        }
+        let replaces_best = match &best {
+            None | Some(NoInstances(_)) => true,
+            Some(Unknown(_)) => matches!(outcome, OnlyDrained(_)),
+            Some(OnlyDrained(_) | Found(_)) => false,
+        };
+        if replaces_best {
+            best = Some(outcome);
         }
     }
-    result
+    best
 }
 
 #[cfg(test)]

@@ -138,18 +138,21 @@ fn applicant(ca: &ClusterCa, own_datacenter: &str, key: KeyPair) -> JoiningNode 
 
 /// Checks that this cluster can store a link to the other one.
 fn check_fits(known: &[Link], other: &OtherCluster) -> Result<(), String> {
-    match known.iter().find(|link| link.datacenter.eq_ignore_ascii_case(&other.datacenter)) {
-        Some(link) if link_row::is_of_other_cluster(link, other.cluster_id) => Err(name_clash(&link.datacenter)),
-        // Earlier releases accepted any name, and such a link can still be renewed.
-        Some(link) if link.outgoing.is_some() => Ok(()),
-        None if to_u64(known.len()) >= RowLimit::Links.rows_max() => {
-            Err(format!("this cluster is linked with {} datacenters, which is the limit", known.len()))
+    let name = &other.datacenter;
+    if let Some(link) = known.iter().find(|link| link.datacenter.eq_ignore_ascii_case(name)) {
+        if link_row::is_of_other_cluster(link, other.cluster_id) {
+            return Err(name_clash(&link.datacenter));
         }
-        Some(_) | None => check_name(&other.datacenter).map_err(|why| {
-            let name = &other.datacenter;
-            format!("{name:?} cannot be the name of a linked datacenter: {why}. Rename it: {}", link_row::RENAME_ADVICE)
-        }),
+        // The renewal of a link skips the check of the name, because earlier releases accepted any name.
+        if link.outgoing.is_some() {
+            return Ok(());
+        }
+    } else if to_u64(known.len()) >= RowLimit::Links.rows_max() {
+        return Err(format!("this cluster is linked with {} datacenters, which is the limit", known.len()));
     }
+    check_name(name).map_err(|why| {
+        format!("{name:?} cannot be the name of a linked datacenter: {why}. Rename it: {}", link_row::RENAME_ADVICE)
+    })
 }
 
 fn name_clash(name: &str) -> String {

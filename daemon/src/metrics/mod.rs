@@ -155,14 +155,14 @@ impl Metrics {
         self.encode_for(|_| None)
     }
 
-    /// Does the same, with the names of failing services. `visible` returns the part of a problem that the client may see.
+    /// Returns the exposition text, with the names of failing services. `visible` returns the part of a problem that the client may see.
     pub fn encode_for(&self, visible: impl Fn(&Problem) -> Option<Problem>) -> String {
         let text = self.cluster.problems.scrape(visible, || {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
             text
         });
-        // The registry takes labels when it is made, and a new node learns its cluster later.
+        // The cluster id is inserted into the text, because the registry's labels are fixed before a new node learns its cluster.
         let CommonLabels { formatted: labels, cluster_id } = &self.common_labels;
         match cluster_id.get() {
             Some(id) => text.replace(&**labels, &format!("cluster_id=\"{id}\",{labels}")),

@@ -45,12 +45,12 @@ impl ProblemMetrics {
         self.scrape_signal.notified().await;
     }
 
-    /// Publishes these problems, of which the worst come first.
+    /// Sets the number of problems for each reason, and keeps the failing services for the next scrapes. The worst problems come first.
     pub fn publish(&self, mut problems: Vec<Problem>) {
         for reason in all_reasons() {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             let count = problems.iter().filter(|problem| problem.reason == Some(reason)).count();
-            // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
+            // A reason gets its series when it first occurs. `MemberDown` always has one, so that "no problems" differs from "no data".
             if count > 0 || reason == ProblemReason::MemberDown || self.counts.get(&labels).is_some() {
                 self.counts.get_or_create(&labels).set(to_u64(count));
             }
@@ -59,13 +59,15 @@ impl ProblemMetrics {
         *lock(&self.failing_services) = problems;
     }
 
-    /// Runs `encode` with the series of the failing services. `visible` returns the part of a problem that the client may see.
+    /// Adds the series of the failing services, runs `encode`, and removes them again, because each client may see other ones. `visible`
+    /// returns the part of a problem that the client may see. Also wakes the task that counts the problems.
     pub(super) fn scrape(
         &self,
         visible: impl Fn(&Problem) -> Option<Problem>,
         encode: impl FnOnce() -> String,
     ) -> String {
         self.scrape_signal.notify_one();
+        // Held to the end, so that a concurrent scrape does not see the series of this client.
         let services = lock(&self.failing_services);
         for Problem { name, hosts, severity, count, .. } in services.iter().filter_map(visible).take(NAMED_SERVICES_MAX)
         {

@@ -92,8 +92,8 @@ struct StartingAgent {
 }
 
 impl AdmittedAgent {
-    /// Returns `None` if this host is a member of a cluster, or in none yet. A new host joins here, if its file has a token for agents and the
-    /// cluster admits it at once.
+    /// Returns this host as an agent: with its stored identity, or by joining now with a configured token for agents. Returns `None` if it
+    /// has neither, as on a server, or if the cluster does not admit it in time.
     pub async fn load_or_join(config: &Config) -> Result<Option<AdmittedAgent>, NodeError> {
         let data_dir = &config.storage.data_dir;
         if let Some(identity) = AgentIdentity::load(data_dir).map_err(NodeError::agent_identity)? {
@@ -425,7 +425,8 @@ fn status_line(upstream: &Upstream, pending: &PendingChanges) -> String {
 }
 
 impl RunningAgent {
-    /// Waits until there is a reason to stop, and logs it.
+    /// Waits until `stop` is cancelled or the host loses its place in the cluster, and returns the reason. On `stop`, a host that is marked
+    /// to leave at power-off tries to leave its cluster first.
     pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
         let mut departure = self.departure_handler.clone();
         let leave_marker = power_off::leave_marker_path(&self.config);
@@ -438,7 +439,7 @@ impl RunningAgent {
         }
         let is_powering_off = leave_marker.is_some_and(|marker| marker.exists());
         if is_powering_off && power_off::leave(&self.upstream).await {
-            // Not the exit code of a host that has left: the unit would then wait for its sockets, which stop after it.
+            // Its result is ignored: with the exit code of a host that has left, the unit would wait for its sockets, which stop after it.
             self.on_left_cluster();
         }
         ExitReason::Requested
@@ -479,8 +480,8 @@ impl RunningAgent {
         ExitReason::RestartToJoin
     }
 
-    /// The host is a copy of another one, whose agent started earlier. With the same name, it would replace that host as soon as that one
-    /// restarts.
+    /// Handles a host that is a copy of another one, whose agent started earlier. It drops the copied identity. With a name of its own, it
+    /// restarts to join. With the same name it stops, because it would replace the original as soon as that one restarts.
     fn on_clone_detected(&self) -> ExitReason {
         let copied = AgentIdentity::load(&self.config.storage.data_dir);
         self.discard_pending_changes(PendingChanges::discard_cloned_changes);
@@ -528,7 +529,7 @@ impl RunningAgent {
         self.http.close(end).await;
         drop(self.admin_socket);
         self.stop.cancel();
-        // Closed first, because requests in progress are sent again on new connections. Those are not kept any more then.
+        // Closed before the disconnect, which makes requests in progress open new connections. Once `tasks` is closed, those are not kept.
         self.tasks.close();
         self.upstream.disconnect();
         self.tasks.wait().await;

@@ -117,6 +117,7 @@ pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transpo
         (TlsMode::Permissive, Some(files)) => {
             Transport::OptionalTls(PeerTls::open_with_usage(files, config.cert_usage())?)
         }
+        // `Required` never gets here, because it implies `has_own_ca`.
         (TlsMode::Off | TlsMode::Required, _) | (TlsMode::Permissive, None) => Transport::Plain,
     })
 }

@@ -110,7 +110,7 @@ pub(super) async fn deferred_join_setup(
     Ok(Some(setup))
 }
 
-/// Returns an error if the cluster has other members: this one has lost its certificate then, and cannot create another one.
+/// Waits until the members are known, and fails if there is more than one. Such a node has lost its certificate, and cannot create another.
 async fn ensure_no_other_members(
     config: &Config,
     consensus: &Consensus,

@@ -82,6 +82,7 @@ impl ClientGate {
             let complete = bootstrap_token::until_complete(&consensus, &bootstrap, |why| handle.set_incomplete(why));
             supervise::sync_with_leader(&consensus, stop).await && stop.run_until_cancelled(complete).await.is_some()
         });
+        // If this takes long, the operator who requested the join gets the response early, and the wait continues.
         let is_received = match tokio::time::timeout(JOIN_REPLY_DELAY_MAX, &mut received).await {
             Ok(is_received) => is_received,
             Err(_) => {

@@ -58,9 +58,10 @@ pub(super) async fn quarantine_damaged_data(
     storage_settings: &StorageConfig,
 ) -> Result<PathBuf, QuarantineError> {
     let has_static_peers = config.cluster.peers.len() > 1;
+    // Only a member of a cluster with its own CA gets a token.
     let token = match MemberFile::load(&storage_settings.data_dir)? {
         Some(member) if has_static_peers || member.pin.is_some() => confirm_majority(config, &member).await?,
-        // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
+        // Without the file, the last process was older than 0.5.0 or never reached its cluster. The data is moved without confirmation.
         None if has_static_peers => None,
         Some(_) | None => return Err(QuarantineError::NoOtherMember),
     };

@@ -117,21 +117,25 @@ impl EventListQuery {
         ReadResult::encode_if_newer(newest, seen, || QueryResponse::serialized(&events, self.pretty, limits))
     }
 
+    /// Returns whether the event has the requested name and is addressed to this host. The node filter has to match the host. If there is a
+    /// service filter, one service of the host has to match both it and the tag filter.
     fn includes(&self, event: &Event<'_>, view: &View) -> Result<bool, StateError> {
-        if self.name.as_ref().is_some_and(|name| name != event.name) || !matches(event.node_filter, &self.host) {
+        let has_requested_name = self.name.as_ref().is_none_or(|name| name == event.name);
+        let is_candidate = has_requested_name && matches(event.node_filter, &self.host);
+        if !is_candidate {
             return Ok(false);
         }
         if event.service_filter.is_empty() {
             return Ok(true);
         }
         // Compiled once per event, because a host may have many services.
-        let Ok(name) = compile_filter(event.service_filter) else { return Ok(false) };
-        let Ok(tag) = compile_filter(event.tag_filter) else { return Ok(false) };
+        let Ok(service_regex) = compile_filter(event.service_filter) else { return Ok(false) };
+        let Ok(tag_regex) = compile_filter(event.tag_filter) else { return Ok(false) };
         let has_tag = |tags: Option<Vec<&str>>| {
-            event.tag_filter.is_empty() || tags.into_iter().flatten().any(|text| tag.is_match(text))
+            event.tag_filter.is_empty() || tags.into_iter().flatten().any(|tag| tag_regex.is_match(tag))
         };
         let mut services = view.services_of_node(&self.host)?.into_iter().map(|row| row.value);
-        Ok(services.any(|service| name.is_match(service.name) && has_tag(service.tags)))
+        Ok(services.any(|service| service_regex.is_match(service.name) && has_tag(service.tags)))
     }
 }
 

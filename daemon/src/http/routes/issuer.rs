@@ -120,12 +120,12 @@ fn serve_metadata(context: &MemberContext, request: &ApiRequest<'_>, name: &[u8]
     Ok(response_with_etag(request, serde_json::to_vec(&description).expect("texts only")))
 }
 
-/// Returns a public document. Its bytes are the same on every node, and so is its entity tag.
+/// Returns a public document, or 304 if the client already has it. Its bytes are the same on every node, and so is its entity tag.
 fn response_with_etag(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
     let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(&Sha256::digest(&text)[..16]));
-    let known = request.headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok()).unwrap_or_default();
-    let is_known = known.split(',').any(|known| known.trim().trim_start_matches("W/") == tag);
-    let mut response = match is_known {
+    let cached_tags = request.headers.get(IF_NONE_MATCH).and_then(|header| header.to_str().ok()).unwrap_or_default();
+    let is_cached = cached_tags.split(',').any(|cached| cached.trim().trim_start_matches("W/") == tag);
+    let mut response = match is_cached {
         true => headers::response(StatusCode::NOT_MODIFIED, Body::EMPTY),
         false => headers::ok_response(value::MIME_JSON, Body::from(text)),
     };

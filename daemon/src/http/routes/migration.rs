@@ -113,14 +113,15 @@ async fn read_record(context: &MemberContext, key: &[u8]) -> Result<(Vec<u8>, In
     })
 }
 
+/// Returns the state of the migration. If the client already has its index, waits for a change, the end of the wait, or shutdown.
 async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let mut changes = context.cluster.consensus.watches().subscribe_cluster();
     let end = Instant::now() + request.options.wait;
     loop {
         changes.mark_unchanged();
         let (state, index) = read_record(context, STATE_KEY).await?;
-        let is_known = request.options.seen_index == Some(index.get());
-        if !is_known || Instant::now() >= end || context.stop.is_cancelled() {
+        let is_new_to_client = request.options.seen_index != Some(index.get());
+        if is_new_to_client || Instant::now() >= end || context.stop.is_cancelled() {
             let mut response = request.respond_encoded_json(state);
             headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
             return Ok(response);
@@ -199,6 +200,7 @@ async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: U
     Ok(request.respond_json(&run_audited(context, attempt, replacing).await?.index.get()))
 }
 
+/// Parses the uploaded JSON entries and sends them to `to`. Stops without an error if they are no longer received.
 fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut ChunkSender) -> Result<(), String> {
     lines.rewind().map_err(|error| error.to_string())?;
     for entry in serde_json::Deserializer::from_reader(BufReader::new(lines)).into_iter() {

@@ -82,6 +82,7 @@ impl Lookup for OverviewLookup {
     }
 }
 
+/// Summarizes a service. Reads the checks of its instances only if some are not passing, to count standbys and find when it began to fail.
 fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceOverview, StateError> {
     let [passing, warning, critical] = service.instances_by_status;
     let mut standby = 0;

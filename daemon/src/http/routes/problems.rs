@@ -135,11 +135,11 @@ async fn problems_if_leader(context: &MemberContext) -> Result<Vec<Problem>, Api
     Ok(workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
 }
 
-/// Returns the ids of the silent members that are meant to stay learners, as the leader reports them.
+/// Returns the ids of the silent learners that are meant to stay learners. The leader's report tells which those are. Without a report,
+/// returns all silent learners, so that no vote is wrongly reported as missing.
 async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTreeSet<u64> {
     let silent = status.members.iter().filter(|member| !member.voter && member.state == Some(MemberState::Down));
     let mut ids: BTreeSet<u64> = silent.map(|member| member.id).collect();
-    // Without a report, it is not claimed that a vote is missing.
     if !ids.is_empty()
         && status.leader.is_some()
         && let Some(Ok(report)) =
@@ -156,7 +156,7 @@ fn find_visible_problems(
     facts: &ProblemInputs,
     omits_locks: bool,
 ) -> Result<VisibleProblems, StateError> {
-    // Otherwise the rules of `acl refusals --as-policy` would give each client the keys that others have changed.
+    // Denials are not recorded here. If they were, `acl refusals --as-policy` would grant each client the keys that other clients changed.
     let unrecorded = guard.without_recording();
     let mut problems = visible_problems(view, &unrecorded, facts, &LastBackupRuns::read(view)?)?;
     problems.changes = changes::newest_visible_changes(view, &unrecorded, omits_locks)?;

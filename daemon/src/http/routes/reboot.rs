@@ -60,7 +60,8 @@ fn audit(context: &MemberContext, request: &ApiRequest<'_>, kind: &'static str, 
     context.cluster.audit.record(Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 
-/// Reads the state of this node, so that `cluster can-restart` gets a response without a leader. Taking the lock checks everything again.
+/// Returns whether this host may reboot now. Without a leader, reads the local state and reports the missing leader as the obstacle, so
+/// that `cluster can-restart` still gets a response. Taking the lock checks everything again.
 async fn assess(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let has_leader = context.leader_contact().is_leader_known;
     let view = context.view(if has_leader { Consistency::Leader } else { Consistency::Stale }).await?;

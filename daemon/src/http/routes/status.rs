@@ -18,8 +18,8 @@ pub(crate) const ROUTES: &[Route] = &[
 /// Returns the leader's peer address as `"ip:port"`, or `""`.
 fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
-    // Agents choose their server by this response.
     let address = match consensus.leader() {
+        // Agents choose their server by this response, so a server that is stalled or cannot serve reports no leader to them.
         Some(_) if request.client.is_proxy() && raft::is_outpaced(consensus) => String::new(),
         Some(leader) => leader.info.peer_or_client_address().to_owned(),
         None => String::new(),

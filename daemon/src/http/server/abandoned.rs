@@ -84,6 +84,7 @@ impl Presence {
             return Presence::Waiting;
         }
         match tcp.presence() {
+            // The end of the connection may wait behind the rest of the body, on the client's host.
             Presence::Waiting if !is_body_buffered => Presence::Unknown,
             presence => presence,
         }
@@ -121,7 +122,8 @@ pub(super) struct ClientProbe {
 }
 
 impl ClientProbe {
-    /// Returns whether the client waits for a response. `presence`: what the kernel knows without a probe.
+    /// Returns whether the client waits for a response. `presence` is what the kernel knows. If it does not know, sends a probe, unless the
+    /// client has recently acknowledged one.
     pub(super) async fn is_waiting(&self, client: &impl LendSocket, presence: Presence) -> bool {
         match presence {
             Presence::Waiting => true,
@@ -135,7 +137,8 @@ impl ClientProbe {
         }
     }
 
-    /// Runs a write, and tells it if its client gives up.
+    /// Runs a write to its end. Until the write has started, checks regularly whether its client still waits. If the client is gone, marks
+    /// the request as given up, so that the write does not start any more.
     pub(super) async fn watch_write<T>(&self, client: &impl LendSocket, write: Pin<&mut impl Future<Output = T>>) -> T {
         let requester = Requester::waiting();
         let mut write = pin!(requester.clone().scope(write));
@@ -157,11 +160,13 @@ impl ClientProbe {
     }
 }
 
-/// Sends the probe, which is a line break, in case a firewall turns it into normal data. The kernel reports no acknowledgement as an event.
+/// Sends the probe, and returns whether the client's host acknowledges it in time. The probe is a line break, which is harmless if a
+/// firewall turns it into normal data.
 async fn is_probe_acknowledged(client: &impl LendSocket) -> bool {
     let flags = SendFlags::OOB | SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     // After an error, the state of the connection decides.
     client.with_socket(|socket| send(socket, b"\n", flags)).unwrap_or_default();
+    // Polls, because the kernel has no event for an acknowledgement.
     let answered = async {
         while client.with_socket(Presence::after_probe) == Presence::Unknown {
             sleep(PROBE_POLL_INTERVAL).await;

@@ -40,11 +40,12 @@ const BACKLOG_TRANSFER_TIME: Duration = Duration::from_millis(500);
 /// connection, but that news arrives behind the request.
 #[derive(Default)]
 struct Backlog {
+    /// When this server last began to read data that had waited in the kernel.
     read_at: Mutex<Option<Instant>>,
 }
 
 impl Backlog {
-    /// Runs the connection, and notices if it has not been read for a while although data was there.
+    /// Runs the connection. Sets `read_at` whenever it is polled after a long pause and finds unread data.
     async fn watch<F: Future>(
         &self,
         stream: &SharedStream<TlsStream<TcpStream>>,
@@ -62,7 +63,8 @@ impl Backlog {
         .await
     }
 
-    /// Returns when the library has had the chance to drop a request that was given up.
+    /// Waits until the HTTP library has had the chance to drop a request that its client gave up. After a recent backlog, the reset of the
+    /// stream may still be on its way, so this waits for the rest of the backlog.
     async fn until_settled(&self) {
         let read_at = *lock(&self.read_at);
         match read_at {
@@ -149,6 +151,7 @@ async fn until_idle(streams: &TaskTracker) {
     }
 }
 
+/// Handles one request of an agent. A `GET` runs in this future. Any other request counts as a write, and runs in a task of `writes`.
 async fn handle_request(
     server: Arc<Server>,
     client: Option<Client>,

@@ -120,6 +120,7 @@ impl ClientSocket for TlsConnection {
 }
 
 impl DirectStream for TlsConnection {
+    /// Reads one chunk and keeps it for `read_available`. An empty chunk means that the client has closed its side.
     async fn readable(&mut self) -> io::Result<()> {
         if self.read_ahead.is_some() {
             return Ok(());

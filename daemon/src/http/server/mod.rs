@@ -121,9 +121,11 @@ struct Server {
     runtime: Handle,
 }
 
-/// Serves until `shutdown` is cancelled. Until `member` arrives, only answers the requests that a node without a cluster can answer, and
-/// then all requests. After that, the server drains: it accepts no new connections, blocking queries return the current data, requests in
-/// flight complete, and idle connections are closed. Whatever has not ended within the grace period is cut.
+/// Serves until `shutdown` is cancelled. Before `member` arrives, answers only the requests that need no cluster. Once it has arrived,
+/// answers all requests, and runs the background work of a member.
+///
+/// At shutdown, the server drains: it accepts no new connections, blocking queries return the current data, requests in flight complete,
+/// and idle connections are closed. Whatever has not ended within the grace period is cut.
 pub async fn serve(
     listeners: Listeners,
     waiting: WaitingNode,
@@ -140,17 +142,17 @@ pub async fn serve(
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
 }
 
-/// Serves the clients of an agent in the same way.
+/// Serves the clients of an agent like [`serve`], and replays its pending changes in the background.
 pub async fn serve_agent(listeners: Listeners, parts: AgentResources, shutdown: CancellationToken) {
     // Nothing is sent, because this host does not become a member while it runs.
-    let (_silent, member) = oneshot::channel();
+    let (_unused_sender, member) = oneshot::channel();
     let server = Server::new(ServedNode::Agent(AgentNode::new(parts, shutdown.clone())), &shutdown);
-    let changes = async {
+    let background = async {
         if let ServedNode::Agent(agent) = &server.backend {
             shutdown.run_until_cancelled(pipeline::replay_pending(agent)).await;
         }
     };
-    tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), changes);
+    tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
 }
 
 /// Accepts connections until `shutdown`. Then waits for the open connections, and after them for snapshots and restores, each for up to the

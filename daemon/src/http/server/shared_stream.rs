@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
         let mut chunk = vec![0; DISCARD_CHUNK_BYTES];
         let mut left = LINGER_BYTES_MAX;
         while left > 0 {
-            let read = poll_fn(|cx| lock(&self.state).poll_discard(cx, &mut chunk));
+            let read = poll_fn(|cx| lock(&self.state).poll_read_chunk(cx, &mut chunk));
             match tokio::time::timeout_at(end.min(Instant::now() + LINGER_IDLE_TIMEOUT), read).await {
                 Ok(Ok(bytes)) if bytes > 0 => left = left.saturating_sub(bytes),
                 Ok(_) | Err(_) => return,
@@ -99,10 +99,11 @@ impl<S: ClientSocket> LendSocket for SharedStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> StreamState<S> {
+    /// Is ready when the client has closed its side or the connection has failed. Keeps the bytes that arrive before that in `read_ahead`.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut chunk = [0; 1024];
         while self.read_ahead.len() < READ_AHEAD_BYTES_MAX {
-            match ready!(self.poll_discard(cx, &mut chunk)) {
+            match ready!(self.poll_read_chunk(cx, &mut chunk)) {
                 Ok(0) | Err(_) => return Poll::Ready(()),
                 Ok(bytes) => self.read_ahead.extend_from_slice(&chunk[..bytes]),
             }
@@ -111,7 +112,7 @@ impl<S: AsyncRead + Unpin> StreamState<S> {
         Poll::Pending
     }
 
-    fn poll_discard(&mut self, cx: &mut Context<'_>, chunk: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>, chunk: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut read = ReadBuf::new(chunk);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
         Poll::Ready(Ok(read.filled().len()))

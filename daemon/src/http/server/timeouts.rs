@@ -50,16 +50,16 @@ impl SendTimer {
         millis(self.created_at.elapsed())
     }
 
-    /// Records written bytes, or that a write has to wait.
+    /// Starts the timer at the first write that has to wait. Once the buffers have settled, counts the bytes that are written.
     fn record_write(&self, polled: &Poll<io::Result<usize>>) {
-        let since = self.blocked_since_ms.load(Ordering::Relaxed);
-        let waits = since != IDLE_SENTINEL;
+        let since_ms = self.blocked_since_ms.load(Ordering::Relaxed);
+        let is_blocked = since_ms != IDLE_SENTINEL;
         match polled {
-            Poll::Pending if !waits => {
+            Poll::Pending if !is_blocked => {
                 self.bytes_since_blocked.store(0, Ordering::Relaxed);
                 self.blocked_since_ms.store(self.elapsed_ms(), Ordering::Relaxed);
             }
-            Poll::Ready(Ok(bytes)) if waits && self.elapsed_ms() >= since + millis(BUFFER_SETTLE_TIME) => {
+            Poll::Ready(Ok(bytes)) if is_blocked && self.elapsed_ms() >= since_ms + millis(BUFFER_SETTLE_TIME) => {
                 self.bytes_since_blocked.fetch_add(to_u64(*bytes), Ordering::Relaxed);
             }
             Poll::Pending | Poll::Ready(_) => {}
@@ -169,6 +169,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         if polled.is_ready() && buf.filled().len() > before {
             if let Some(escaped) = self.escaper.escape_next(&buf.filled()[before..]) {
+                // Takes the raw bytes back. The recursive call returns the escaped ones, which may not all fit into `buf`.
                 buf.set_filled(before);
                 self.read_ahead = escaped.into();
                 return self.poll_read(cx, buf);

@@ -78,17 +78,19 @@ async fn serve(port: PortSettings, server: Arc<Server>, stream: TcpStream, clien
     drop(slot);
 }
 
-/// Warns if this node has refused the certificate or the algorithms of a client, which only receives the number of an alert.
+/// Warns, at most once per interval, if this node has refused a client's certificate or algorithms: the client itself receives only the
+/// number of an alert. Any other failure is logged at debug level.
 fn log_handshake_failure(client: SocketAddr, error: &io::Error) {
     use rustls::Error::{InvalidCertificate, NoCertificatesPresented, PeerIncompatible};
     static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let is_refusal = matches!(cause, Some(InvalidCertificate(_) | NoCertificatesPresented | PeerIncompatible(_)));
-    let mut last = lock(&LAST_WARNING);
-    if !is_refusal || last.is_some_and(|last| last.elapsed() < WARNING_INTERVAL) {
+    let mut warned_at = lock(&LAST_WARNING);
+    let is_warning_due = is_refusal && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+    if !is_warning_due {
         return tracing::debug!(%client, %error, "TLS handshake failed");
     }
-    *last = Some(Instant::now());
+    *warned_at = Some(Instant::now());
     tracing::warn!(%client, %error, "the TLS handshake of a client was refused; see \"TLS for clients\" in operate.md");
 }
 

@@ -49,6 +49,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
     }
 }
 
+/// Updates [`ReplacedServers`] for a step that is about to be applied, and drops former members from it. Writes only if it has changed.
 async fn record_replacement(consensus: &Consensus, seen: &ObservedMembership, step: &Step) -> Result<(), RecordError> {
     let (before, index) = ReplacedServers::read(&consensus.state().view()?)?;
     let now_ms = consensus.state().cluster_clock().now().cluster_ms;
@@ -56,12 +57,12 @@ async fn record_replacement(consensus: &Consensus, seen: &ObservedMembership, st
     after.retain_members(|id| seen.member(id).is_some());
     match step {
         Step::Demote { id } => after.record_demotion(*id, now_ms),
-        // A server with the name of a voter takes the place of that one.
         Step::Promote { id, replaces, demotes } if replaces.is_empty() => {
             let voters_before = seen.members.iter().filter(|member| member.is_voter).count();
             let voter_count = if demotes.is_some() { voters_before } else { voters_before + 1 };
             after.record_promotion(Promotion { id: *id, demotes: *demotes, voter_count }, now_ms);
         }
+        // A promotion that replaces a member with the same name needs no record, because that member leaves in the same change.
         Step::Promote { .. } | Step::Flatten | Step::HandOver { .. } | Step::Remove { .. } => {}
     }
     if after != before {

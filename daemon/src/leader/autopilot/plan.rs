@@ -188,7 +188,8 @@ impl<'i> Planner<'i> {
         Duration::from_millis(self.now.saturating_sub(since))
     }
 
-    /// Completes removals that were recorded but not carried out, because their leader failed in between.
+    /// Completes removals that were recorded but not carried out, because their leader failed in between. If the removed server is the
+    /// current leader, it first transfers leadership.
     fn resume_interrupted_removal(&mut self) -> Option<Step> {
         let retired: Vec<&Server> = self.inputs.servers.iter().filter(|server| server.retired).collect();
         for server in retired {
@@ -200,9 +201,10 @@ impl<'i> Planner<'i> {
                         "{server} is the leader and was removed, but no other voter can become the leader"
                     )),
                 }
-            } else if self.ready_replacement(server).is_some() {
-                // The successor replaces it in a single change, see `plan_promotion`.
-            } else if self.can_commit_without(server) {
+                continue;
+            }
+            // A server with a ready replacement is left to `plan_promotion`, which swaps the two in a single change.
+            if self.ready_replacement(server).is_none() && self.can_commit_without(server) {
                 return Some(Step::Remove { id: server.id, why: RemovalReason::Retired });
             }
         }
@@ -218,7 +220,8 @@ impl<'i> Planner<'i> {
         !server.stays_learner && !server.retired && self.inputs.successor_of(server).is_none()
     }
 
-    /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this one.
+    /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this server. If not, adds a
+    /// note.
     fn can_commit_without(&mut self, removed: &Server) -> bool {
         if !removed.voter {
             return true;
@@ -277,7 +280,7 @@ impl<'i> Planner<'i> {
         self.policy.server_stabilization
     }
 
-    /// Removes learners that were replaced before they became voters.
+    /// Removes a learner whose name a newer node has taken. If the names differ in case, only adds a note.
     fn remove_replaced(&mut self) -> Option<Step> {
         let inputs = self.inputs;
         for learner in inputs.learners() {

@@ -71,15 +71,17 @@ impl Object<'_> for JoinClusterRequest {
 const JOIN_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 8192, error_advice: "The body consists of a token and a few addresses." };
 
+/// Handles a join request on a member. The body either names another node to add, or has a token with which this node joins.
 async fn join_or_invite(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, JOIN_LIMIT).await?;
-    let names_token = serde_json::from_slice::<Value>(&text).is_ok_and(|body| body.get("join_token").is_some());
+    let has_invite_token = serde_json::from_slice::<Value>(&text).is_ok_and(|body| body.get("join_token").is_some());
     match parse_body(&text) {
         Ok(body) if body.adds_other_node() => invite::invite(context, request, &body).await,
-        Err(_) if names_token => Err(ApiError::bad_request(invite::USAGE)),
-        body => {
+        Err(_) if has_invite_token => Err(ApiError::bad_request(invite::USAGE)),
+        // An invalid body is passed on as well, so that a node that cannot join reports that first.
+        parsed => {
             context.admit_to_route(&INIT_ROUTE, request).await?;
-            join_from_empty_cluster(context, request, body).await
+            join_from_empty_cluster(context, request, parsed).await
         }
     }
 }
@@ -110,7 +112,8 @@ async fn join_from_empty_cluster(
     Ok(joined_response(request, &context.host, &outcome, restarts))
 }
 
-/// Lets an agent join as an agent, if it has lost its servers, or as a server.
+/// Lets an agent join with a token. To join as a server, it is first removed from its cluster, and restarts afterwards. It may join as an
+/// agent only while it cannot reach its leader.
 pub(crate) async fn join_from_agent(agent: &AgentNode, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let requested_by = require_administrator(&agent.host, request)?;
     let kind = parse_join(read_body(body).await?)?;

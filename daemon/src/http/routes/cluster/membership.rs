@@ -181,8 +181,8 @@ pub(crate) fn removed_agent_response(name: String) -> api::MembershipResponse {
     to_api(MembershipOutcome { id: 0, name, completion: Completion::Now, voter_count: 0, failure_tolerance: 0 })
 }
 
-fn to_api(completion: MembershipOutcome) -> api::MembershipResponse {
-    let MembershipOutcome { id, name, completion, voter_count, failure_tolerance } = completion;
+fn to_api(outcome: MembershipOutcome) -> api::MembershipResponse {
+    let MembershipOutcome { id, name, completion, voter_count, failure_tolerance } = outcome;
     let (already, pending) = match completion {
         Completion::Now => (false, None),
         Completion::Already => (true, None),

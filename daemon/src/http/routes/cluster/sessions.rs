@@ -78,7 +78,7 @@ fn find_session(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateEr
     view.session(id)?.iter().map(|row| describe_session(view, &row.value)).collect()
 }
 
-/// Returns the sessions after the one with this id, which may all be of one host.
+/// Returns one page of the sessions that follow the id `after`. With `node`, returns only the sessions of that host.
 fn read_page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result<SessionPage, StateError> {
     let mut page = SessionPage::default();
     let mut locks = 0;

@@ -68,13 +68,14 @@ fn member_to_api(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &
     }
 }
 
+/// Raises the cluster version. The audit records the attempt, unless it succeeds without changing the version.
 async fn finalize(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let mut attempt = AuditedOperation::begin(context, request, event::CLUSTER_UPGRADE, "cluster version".to_owned());
     let finalized = raft::finalize_upgrade(&context.cluster.consensus).await;
     match &finalized {
-        Ok((before, now)) if before == now => attempt.discard(),
-        Ok((before, now)) => {
-            attempt.set_description(format!("cluster version {before} to {now}"));
+        Ok((from, to)) if from == to => attempt.discard(),
+        Ok((from, to)) => {
+            attempt.set_description(format!("cluster version {from} to {to}"));
             attempt.record_result(&finalized);
         }
         Err(_) => attempt.record_result(&finalized),

@@ -144,10 +144,10 @@ async fn apply_and_audit<T>(
 ) -> Result<T, ApiError> {
     let attempt = AuditedOperation::begin(context, request, event::IDENTITY_CHANGE, description);
     let changed = change.await;
-    // A name that belongs to nothing may be a secret.
-    let is_unknown = matches!(changed, Err(IssuerError::NotFound(_)));
+    // An unknown name stays out of the audit, because it may be a secret that was sent by mistake.
+    let is_unknown_name = matches!(changed, Err(IssuerError::NotFound(_)));
     let changed = changed.map_err(api_error);
-    if is_unknown {
+    if is_unknown_name {
         attempt.discard();
     } else {
         attempt.record_result(&changed);

@@ -115,6 +115,7 @@ pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) ->
 pub(super) async fn rotate_keys(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let KeyRotationRequest { compromised } = parse_body(upload).await?;
     let name = name(request)?;
+    // Fails for an unknown tenant, before any key is generated.
     drop(context.cluster.issuer.tenant_store().tenant_with_keys(name).await.map_err(api_error)?);
     let (reason, description) = match compromised {
         true => (RotationReason::Compromised, "all signing keys replaced"),

@@ -78,11 +78,12 @@ impl BatchOpBody<'_> {
     fn to_kv_write(&self) -> Option<KvWrite<'_>> {
         let value = self.value.as_deref().unwrap_or_default();
         let flags = self.flags.unwrap_or_default();
-        let has_value = self.value.is_some() || self.flags.is_some();
+        let has_value_or_flags = self.value.is_some() || self.flags.is_some();
         match (&*self.op, self.key.as_deref(), self.prefix.as_deref(), self.index) {
             (b"set", Some(key), None, None) => Some(KvWrite::Set { key, value, flags }),
             (b"cas", Some(key), None, Some(index)) => Some(KvWrite::Cas { key, value, flags, index }),
-            _ if has_value => None,
+            // The remaining operations are deletions, which take neither a value nor flags.
+            _ if has_value_or_flags => None,
             (b"delete", Some(key), None, None) => Some(KvWrite::Delete { key }),
             (b"delete-cas", Some(key), None, Some(index)) => Some(KvWrite::DeleteCas { key, index }),
             (b"delete-tree", None, Some(prefix), None) => Some(KvWrite::DeleteTree { prefix }),

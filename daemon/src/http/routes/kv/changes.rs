@@ -37,7 +37,8 @@ impl<'v> NewestChangeGroups<'v> {
         NewestChangeGroups { items: Vec::new(), count_max }
     }
 
-    /// Adds a change that is older than all others. Breaks if it would begin another group than the wanted ones.
+    /// Adds a change to the last group, or begins a new group with it. The caller adds changes from the newest to the oldest. Returns
+    /// `Break` if the change needs a new group and there are already `count_max`.
     pub(crate) fn add(&mut self, change: konsul_state::KeyChange<'v>) -> ControlFlow<()> {
         if let Some(group) = self.items.last_mut()
             && group.should_include(&change)
@@ -64,6 +65,8 @@ impl<'v> NewestChangeGroups<'v> {
 }
 
 impl GroupedChanges<'_> {
+    /// Returns whether an older change belongs to this group. It needs the same known author, and deletions are never mixed with other
+    /// changes. Deletions by one command belong together. Any other change has to be close in time, and under the same top-level prefix.
     fn should_include(&self, change: &konsul_state::KeyChange<'_>) -> bool {
         let newest = &self.newest.write_info;
         let older = &change.write_info;

@@ -18,7 +18,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 const BUSY_TRIES_MAX: u32 = 100;
 
-/// Deletes the tree. Returns the outcome of the last command.
+/// Deletes a small tree with one command, and leaves a larger one to [`TreeDeletion`]. Returns the outcome of the last command.
 pub(crate) async fn delete(context: &MemberContext, request: &ApiRequest<'_>, prefix: &[u8]) -> Result<bool, ApiError> {
     let consensus = &context.cluster.consensus;
     let proposer = context.client_proposer(request);
@@ -59,19 +59,20 @@ struct TreeDeletion {
 }
 
 impl TreeDeletion {
+    /// Deletes parts of the tree step by step, until one command can delete the rest. Returns the outcome of that command.
     async fn run(mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.plan_next_step().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
             self.proposer = self.proposer.clone().with_history(KeepHistory::Never);
             let ops = parts.iter().map(DeletionTarget::to_delete_write).collect();
-            let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;
+            let index = self.propose_with_retries(&KvBatch { atomic: false, ops }).await?.index;
             self.has_deleted_keys = true;
             let applied = self.consensus.watches().until_applied(index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 return Err(self.interrupted_error(&"this node is too far behind the log"));
             }
         }
-        Ok(self.propose(&KvWrite::DeleteTree { prefix: &self.prefix }).await?.outcome)
+        Ok(self.propose_with_retries(&KvWrite::DeleteTree { prefix: &self.prefix }).await?.outcome)
     }
 
     /// Returns what the next step deletes, or `None` if one command can delete the rest.
@@ -84,7 +85,8 @@ impl TreeDeletion {
         Ok(targets.await.ok_or_else(ApiError::stopping)??)
     }
 
-    async fn propose<P: Proposal>(&self, command: &P) -> Result<Committed<P::Outcome>, ApiError> {
+    /// Proposes a command, and retries while the cluster is busy. If an earlier step has deleted keys, the error says so.
+    async fn propose_with_retries<P: Proposal>(&self, command: &P) -> Result<Committed<P::Outcome>, ApiError> {
         let mut tries = 0;
         loop {
             match propose(&self.proposer, &self.prefix, command).await {

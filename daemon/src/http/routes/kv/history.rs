@@ -210,8 +210,7 @@ impl HistoryQuery {
         if list.is_grouped { Ok(groups.to_api(view)?) } else { Ok(changes) }
     }
 
-    /// Returns the reason why old values of this key, or under this prefix, are not kept; `None`: they are, or the client may read no key
-    /// there. An exclusion would reveal the location of secrets.
+    /// Returns why old values of this key, or under this prefix, are not kept. `None`: they are kept, or the reason is hidden.
     fn exclusion_reason(&self, view: &View, guard: &AclGuard) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
             let why = "the history begins with cluster version 4: install the same version on every node, then run \
@@ -219,6 +218,7 @@ impl HistoryQuery {
             return Ok(Some(why.to_owned()));
         }
         let is_tree = self.list_range.is_some();
+        // An exclusion would reveal the location of secrets to a client that may read no key here.
         if is_tree && !guard.may_list(&self.path) {
             return Ok(None);
         }
@@ -228,7 +228,7 @@ impl HistoryQuery {
     }
 }
 
-/// `DELETE`: removes old values.
+/// `DELETE`: removes old values. With `?always`, none are kept from now on. `?always=false` removes nothing, and keeps them again.
 async fn forget_old_values(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let path = request.path_suffix;
     let is_tree = request.query.has("recurse");

@@ -89,9 +89,10 @@ impl Query for KeyPageQuery {
     ) -> Result<Option<ReadResult>, ApiError> {
         guard.require_list(&self.prefix)?;
         let index = index(view)?;
-        // Before a client gets the first key that it may see, many others may be skipped.
-        let is_short = self.limit <= LIMIT_DEFAULT && guard.may_see_tree(&self.prefix);
-        if !is_short && index.get() > seen {
+        // A page is cheap if it is short and no keys are hidden. Hidden keys have to be skipped, and there may be many.
+        let is_cheap = self.limit <= LIMIT_DEFAULT && guard.may_see_tree(&self.prefix);
+        let has_changed = index.get() > seen;
+        if has_changed && !is_cheap {
             return Ok(None);
         }
         ReadResult::encode_if_newer(index, seen, || self.response(view, guard, limits)).map(Some)
@@ -108,6 +109,7 @@ impl KeyPageQuery {
         QueryResponse::serialized(&self.page(view, guard)?, self.pretty, limits)
     }
 
+    /// Returns up to `limit` keys and prefixes that the client may see. `next` is set only if a further one follows.
     fn page(&self, view: &View, guard: &AclGuard) -> Result<KeyPage, StateError> {
         if !guard.may_list(&self.prefix) {
             guard.mark_filtered();
@@ -139,7 +141,7 @@ impl KeyPageQuery {
         key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
     }
 
-    /// Returns whether the client may see this key, or anything in this prefix.
+    /// Returns whether the client may see this key, or anything in this prefix. If not, the guard records that the response is filtered.
     fn is_visible(&self, guard: &AclGuard, key: &[u8]) -> bool {
         if !self.is_prefix(key) {
             return guard.may_see_key(key);
@@ -178,13 +180,13 @@ fn lossy_text(bytes: &[u8]) -> String {
 fn text_preview(value: &[u8]) -> Option<String> {
     // No character has more than four bytes.
     let head = &value[..value.len().min(4 * PREVIEW_CHARS)];
-    let valid = match std::str::from_utf8(head) {
+    let valid_len = match std::str::from_utf8(head) {
         Ok(_) => head.len(),
         // The last character was cut.
         Err(error) if error.error_len().is_none() && head.len() < value.len() => error.valid_up_to(),
         Err(_) => return None,
     };
-    let text = std::str::from_utf8(&head[..valid]).ok()?;
+    let text = std::str::from_utf8(&head[..valid_len]).ok()?;
     let is_text = text.chars().all(|c| c.is_whitespace() || !c.is_control());
     is_text.then(|| text.chars().take(PREVIEW_CHARS).collect())
 }

@@ -152,7 +152,7 @@ async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Res
     check_key(key, recurse)?;
     let cas = request.query.uint("cas")?;
     if recurse {
-        // The history keeps only a deletion that is one command.
+        // An undoable deletion is never split into steps, because the history keeps only a deletion that is one command.
         if request.query.has("undoable") {
             return propose(context, request, KvWrite::DeleteTree { prefix: key }).await;
         }
@@ -167,6 +167,8 @@ async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Res
     propose(context, request, write).await
 }
 
+/// Proposes one write, and responds with its outcome. A write that deletes a tree also goes through the audit. With `?undoable`, the write
+/// is refused unless the history keeps the old values.
 async fn propose(
     context: &MemberContext,
     request: &ApiRequest<'_>,

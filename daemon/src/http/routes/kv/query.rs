@@ -60,6 +60,7 @@ impl Query for KvQuery {
         }
     }
 
+    /// Reads a single entry at once. For a list, only describes the document, which the caller then writes.
     fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         let prefix = self.key.clone();
         let list = match &self.shape {

@@ -60,7 +60,7 @@ async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResu
 }
 
 async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    // A link that was just removed must get an error, and no reply without names.
+    // The policy is read first, so that a link that was just removed gets an error instead of an empty DNS reply.
     let grant = LinkGrant::of_policy(policy_index(context, request).await?);
     let failover = match request.query.first(DEFINITION.name) {
         Some(definition) => Some(Box::new(parse_for_failover(definition).map_err(ApiError::bad_request)?)),

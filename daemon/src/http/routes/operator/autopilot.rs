@@ -103,7 +103,8 @@ async fn put_configuration(context: &MemberContext, request: &ApiRequest<'_>, bo
     Ok(request.respond_json(&written?))
 }
 
-/// Writes the configuration. Returns false only if the condition `cas` fails.
+/// Writes the configuration, and describes the change in the audit `attempt`. Retries if another client changes it between the read and the
+/// write. Returns false only if the condition `cas` fails.
 async fn store_config(
     consensus: &Consensus,
     policy: &AutopilotConfig,

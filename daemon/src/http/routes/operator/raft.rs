@@ -57,13 +57,14 @@ async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -
     Ok(request.respond_json(&RaftConfiguration { servers: servers.collect(), index: status.membership_index }))
 }
 
-/// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
+/// Returns the last log index of each member. The leader computes them from the lag of each member. Any other node takes them from the
+/// leader's report; without a report, it knows only its own.
 async fn last_indexes(context: &MemberContext, status: &raft::Status) -> BTreeMap<u64, u64> {
-    let last = status.last_log_index;
+    let local_last = status.last_log_index;
     let mut indexes = BTreeMap::new();
     for member in &status.members {
         if let Some(lag) = member.lag_entries {
-            indexes.insert(member.peer.id, last.saturating_sub(lag));
+            indexes.insert(member.peer.id, local_last.saturating_sub(lag));
         }
     }
     if !status.contact.is_leader {
@@ -73,8 +74,8 @@ async fn last_indexes(context: &MemberContext, status: &raft::Status) -> BTreeMa
             indexes.extend(report.servers.iter().map(|server| (server.id, server.last_index)));
         }
         // The leader's report may be slightly outdated.
-        let own = indexes.entry(status.node.id).or_default();
-        *own = last.max(*own);
+        let own_entry = indexes.entry(status.node.id).or_default();
+        *own_entry = local_last.max(*own_entry);
     }
     indexes
 }

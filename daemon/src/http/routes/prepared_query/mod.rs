@@ -163,9 +163,9 @@ async fn propose_change(
         }
         if name.is_empty() { Ok(()) } else { authorize_write(guard, name) }
     };
-    if context.target_exists(request, |view| Ok(view.prepared_query(id)?.is_some())).await?
-        && context.client_proposer(request).propose(write, may_change).await?.outcome
-    {
+    let exists = context.target_exists(request, |view| Ok(view.prepared_query(id)?.is_some())).await?;
+    // The outcome is false if the query was deleted in the meantime.
+    if exists && context.client_proposer(request).propose(write, may_change).await?.outcome {
         return Ok(headers::empty_ok());
     }
     let id = Uuid::from_bytes(id);

@@ -72,6 +72,7 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
         reasons.push(STOPPING_MESSAGE.to_owned());
     }
     let mut warnings = context.cluster.certificates.warnings();
+    // The faults of the host, which are added next, include this warning. It is removed here so that it appears only once.
     if let Some(certificate_fault) = context.host.faults.cause_of(CERTIFICATE_FAULT) {
         warnings.retain(|warning| *warning != certificate_fault);
     }
@@ -105,6 +106,7 @@ fn serve_metrics(node: NodeState<'_>, request: &ApiRequest<'_>) -> ApiResult {
     }
     let host = node.host();
     host.metrics.http.buffer_bytes.set(to_u64(host.limits.reserved_bytes()));
+    // Without a guard, no problem is visible.
     let text = host.metrics.encode_for(|problem| problems::visible_in_metrics(problem, guard.as_ref()?));
     let text = host.limits.reserve_metrics_response(text.into_bytes())?;
     Ok(headers::ok_response(value::MIME_OPENMETRICS, Body::Full(text)))

@@ -111,7 +111,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
 /// Destroys a session. Also returns true if it does not exist, as Consul does.
 async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.path_param("Missing session")?;
-    // The session that the client means would stay, although the response says that it has ended.
+    // An id in quotes matches no session. The response would be `true`, although the session that the client means still exists.
     if id::has_surrounding_text(given) {
         return Err(ApiError::bad_request("Invalid session: remove the quotes or other characters around its id"));
     }
@@ -121,22 +121,25 @@ async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult
     if context.target_exists(request, |view| Ok(view.session(id)?.is_some())).await? {
         context.client_proposer(request).propose(&SessionWrite::End { id, is_expired: false }, may_end).await?;
     } else {
+        // The permission is still checked, so that the response does not reveal whether a hidden session exists.
         authorize_write_by_id(&context.acl_guard(request)?, None)?;
     }
     Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
+/// Renews a session and returns it. The current state authorizes the request, unless this node is behind and its old state does so first.
 async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.path_param("Missing session")?;
     let id = id::parse_in_path(given);
     let consensus = &context.cluster.consensus;
-    let current = async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
+    let authorize_in_current_state =
+        async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
     let session = tokio::select! {
         biased;
-        session = current => session?,
+        session = authorize_in_current_state => session?,
         Some(session) = authorize_renewal_while_behind(context, request, id) => Some(session),
     };
-    // A session without a TTL needs no renewal.
+    // A session without a TTL needs no renewal. `renew` returns false if the session has ended in the meantime.
     if let Some(RenewableSession { session, has_ttl }) = session
         && (!has_ttl || consensus.session_renewer().renew(id).await?)
     {

@@ -46,9 +46,13 @@ impl Lookup for SessionLookup {
     fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let sessions = match self {
             SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
-            SessionLookup::OfNode(_) | SessionLookup::All => {
+            SessionLookup::OfNode(node) => {
                 page.check_row_count(view.session_count()?)?;
-                if let SessionLookup::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }
+                view.sessions_of_node(node)?
+            }
+            SessionLookup::All => {
+                page.check_row_count(view.session_count()?)?;
+                view.sessions()?
             }
         };
         page.write_literal("[");

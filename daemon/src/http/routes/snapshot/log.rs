@@ -134,17 +134,18 @@ async fn collect_segment_entries(context: &MemberContext, after: u64, every: Dur
     }
 }
 
-/// Updates the metric with the time since which entries have not been stored in a segment.
+/// Updates the metric with the time until which the log is archived. That is the time of the entry after `archived`, or the current time if
+/// there is no such entry or it has no time.
 async fn update_lag_metric(context: &MemberContext, archived: u64) -> Result<(), ApiError> {
-    let first = read_entries(context, archived, 1).await?.unwrap_or_default();
-    let command = first.first().and_then(|entry| match &entry.payload {
+    let unarchived = read_entries(context, archived, 1).await?.unwrap_or_default();
+    let next_entry_times = unarchived.first().and_then(|entry| match &entry.payload {
         EntryPayload::Normal(proposal) => times_of_entry(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     });
-    let since_ms = match command {
+    let archived_until_ms = match next_entry_times {
         Some(times) => times.wall_ms,
         None => context.host.clock.wall().as_millis(),
     };
-    context.host.metrics.backup.record_archived_log(archived, since_ms);
+    context.host.metrics.backup.record_archived_log(archived, archived_until_ms);
     Ok(())
 }

@@ -33,11 +33,12 @@ pub(crate) async fn run_audited<T: AsRef<RestoreOutcome> + Send + 'static>(
     let restore = Box::pin(Requester::current().scope(restore));
     let restoring = context.tasks.spawn(async move {
         let result = restore.await;
-        let is_unknown = result.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
+        let is_outcome_unknown = result.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
         let result = result.map_err(ApiError::from);
         match &result {
-            Err(error) if is_unknown => operation.record_unknown(error.to_string()),
-            Ok(result) if result.as_ref().is_audited => operation.log_success(),
+            Err(error) if is_outcome_unknown => operation.record_unknown(error.to_string()),
+            // The command that replaced the keys has already written the audit row.
+            Ok(outcome) if outcome.as_ref().is_audited => operation.log_success(),
             Ok(_) | Err(_) => operation.record_result(&result),
         }
         result
@@ -77,6 +78,7 @@ impl AsRef<RestoreOutcome> for CompletedRestore {
 }
 
 impl PreparedRestore {
+    /// Stages the keys, restores everything else, and then commits the keys. If the second step fails, the staged keys are abandoned.
     pub(super) async fn run(
         self,
         tasks: TaskTracker,
@@ -112,8 +114,8 @@ impl PreparedRestore {
             changes.end(RestorePart::Settings, true);
         }
         changes.begin(RestorePart::Registrations);
-        let is_of_other = self.origin.cluster_id != Some(consensus.identity().cluster_id);
-        let registrations = backup::restore_registrations(consensus, restored.store(), is_of_other).await?;
+        let is_of_other_cluster = self.origin.cluster_id != Some(consensus.identity().cluster_id);
+        let registrations = backup::restore_registrations(consensus, restored.store(), is_of_other_cluster).await?;
         changes.end(RestorePart::Registrations, registrations.writes > 0);
         Ok(RestoredCounts { services: registrations.services, tenants: self.add_missing_tenants(changes).await? })
     }

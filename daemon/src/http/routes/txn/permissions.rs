@@ -58,7 +58,7 @@ fn is_visible(guard: &AclGuard, sees_services: bool, planned: &PlannedOp<'_>) ->
     }
 }
 
-/// Converts the positions in failures to those in the request.
+/// Converts the `op_index` of each failure to the position of its operation in the request, which is `positions[op_index]`.
 pub(super) fn remap_positions(mut failures: Vec<TxnFailure>, positions: &[u32]) -> Vec<TxnFailure> {
     for failure in &mut failures {
         if let Ok(index) = usize::try_from(failure.op_index)
@@ -80,10 +80,10 @@ pub(super) async fn node_takeover_failures(
         (0..).zip(ops).filter_map(|(op_index, step)| Some((op_index, written_node(step)?))).collect();
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
-    for (node, error) in permissions::refused_node_id_changes(context, request, &nodes).await? {
-        for (op_index, written_node) in &written {
-            // By address, because several operations may write equal hosts.
-            if std::ptr::eq(*written_node, node) {
+    for (refused_node, error) in permissions::refused_node_id_changes(context, request, &nodes).await? {
+        for (op_index, node) in &written {
+            // Compares pointers to find the operation, because several operations may write equal hosts.
+            if std::ptr::eq(*node, refused_node) {
                 failures.push(TxnFailure { op_index: *op_index, what: error.to_string() });
             }
         }
