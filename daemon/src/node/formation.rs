@@ -36,6 +36,8 @@ impl Formation<'_> {
         Ok(())
     }
 
+    /// Writes those of the first entries that this node is responsible for: the cluster id, the restriction to local administration, and
+    /// last the origin of the cluster (a bootstrap token, or the request of a client).
     async fn try_complete(&self, consensus: &Consensus) -> Result<(), OriginError> {
         if consensus.identity().is_founder && !consensus.membership().is_cluster_formed() {
             let version = self.founding.as_ref().map_or(VERSION_MAX, |founding| founding.cluster_version);

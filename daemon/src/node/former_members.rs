@@ -94,6 +94,7 @@ impl FormerMemberMonitor {
         Ok(())
     }
 
+    /// Counts the consecutive replies from an older epoch, and updates `former.split_brain_since_ms`. Logs a split brain when it begins.
     fn record_reply(&mut self, former: &mut ExcludedMember, reply: &SurveyReply, now_ms: u64) {
         let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
         *older_rounds = if *reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
@@ -107,7 +108,8 @@ impl FormerMemberMonitor {
     }
 }
 
-/// Returns the time since which a former member continues the cluster separately. `known`: the finding of the round before.
+/// Returns the time since which a former member continues the cluster separately; `None`: no split brain is known. `known`: the result
+/// of the previous round. `older_rounds`: the number of consecutive replies from an older epoch.
 fn updated_split_brain_since_ms(
     known: Option<u64>,
     reply: &SurveyReply,
@@ -115,6 +117,7 @@ fn updated_split_brain_since_ms(
     now_ms: u64,
 ) -> Option<u64> {
     match reply {
+        // These two replies neither prove a split brain nor rule it out.
         SurveyReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
         SurveyReply::Expired => known,
         SurveyReply::OlderEpoch | SurveyReply::NewerEpoch => known.or(Some(now_ms)),

@@ -315,6 +315,9 @@ impl PeerHandler for PeerRequestHandler {
         }
     }
 
+    /// Passes the request to the first responder that applies. A present or former member answers inquiries about a bootstrap token, and
+    /// the enroller answers all other requests. A node without an enroller answers invitations, and anything else as a node without a
+    /// cluster.
     async fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> Bytes {
         let joiner = Joiner { address: unmap_ipv4(joiner.address), ..joiner };
         let FormingState { bootstrap, init_or_join, was_member, .. } = &self.forming;

@@ -148,16 +148,18 @@ async fn write_address_if_changed(
     Ok(CATALOG_RECHECK_DELAY)
 }
 
-/// Returns the address from which this host reaches its server; `None`: it still has the known one, or cannot resolve the server's name.
+/// Returns the address from which this host reaches its server, if the host has lost the `known` address. Returns `None` if it still has
+/// that address, or if no other one can be determined.
 async fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
-    let ip: IpAddr = known.parse().ok()?;
-    // The port has no meaning here.
-    let before = SocketAddr::new(ip, 1);
-    let wildcard = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1);
+    let known_ip: IpAddr = known.parse().ok()?;
     let resolved = timeout(POLL_INTERVAL, lookup_host(server?)).await.ok()?.ok()?;
     let servers: Vec<String> = resolved.map(|address| address.to_string()).collect();
+    // `current_address` takes socket addresses, but only their IP addresses matter here.
+    let unused_port = 1;
+    let before = SocketAddr::new(known_ip, unused_port);
+    let wildcard = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), unused_port);
     let current: SocketAddr = local_address::current_address(&before.to_string(), wildcard, &servers).parse().ok()?;
-    (current.ip() != ip).then(|| current.ip().to_string())
+    (current.ip() != known_ip).then(|| current.ip().to_string())
 }
 
 #[cfg(test)]

@@ -109,9 +109,10 @@ fn adopt_unused_rpc_socket(passed: Vec<std::net::TcpListener>) -> Result<Option<
     TcpListener::from_std(first).map(Some).map_err(|source| NodeError::AdoptSocket { name: RPC_FD_NAME, source })
 }
 
-/// Returns the listeners for other nodes. The node publishes the address of the first one. On a host that is reached by IPv6,
-/// `wanted` is `[::]` if `0.0.0.0` is configured. The service manager binds its socket without checking the host, so `[::]` is
-/// opened in addition.
+/// Returns the listeners for other nodes, and adds them to `list`. The node publishes the address of the first one.
+///
+/// On a host that is reached by IPv6, a configured `0.0.0.0` has become `[::]` in `wanted`. The service manager still passes a socket for
+/// `0.0.0.0`, so this function binds `[::]` in addition.
 fn peer_listeners(
     wanted: SocketAddr,
     passed: Vec<std::net::TcpListener>,
@@ -121,7 +122,8 @@ fn peer_listeners(
     let wants_ipv6 = wanted == SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), wanted.port());
     let has_only_ipv4 =
         !passed.is_empty() && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
-    if !(wants_ipv6 && has_only_ipv4) {
+    let needs_ipv6_socket = wants_ipv6 && has_only_ipv4;
+    if !needs_ipv6_socket {
         return adopt_or_bind(RPC_FD_NAME, &[wanted], passed, list);
     }
     let bound = bind(wanted, &[ipv4, wanted]).map_err(|source| NodeError::Listen { address: wanted, source })?;
@@ -185,13 +187,14 @@ fn is_dns_left_to_consul(config: &DnsConfig) -> bool {
     config.is_listen_default && is_enabled(Path::new("/"), "consul.service")
 }
 
-/// Returns the fault of a node that has started without DNS because its default port was taken. That is expected beside Consul or another
-/// node, which then has the default address for HTTP, too.
+/// Returns the fault of a node that has started without DNS because its default port was taken. That is no fault if the node runs beside
+/// Consul or another node. Consul is recognized by its enabled service, and either one by having the default HTTP address too.
 pub(super) fn dns_port_fault(config: &Config, sockets: &[ListenSocket]) -> Option<LocalFault> {
     let address = config.dns.listen.first()?;
     let has_dns = sockets.iter().any(|socket| socket.name == DNS_FD_NAME);
-    let is_lost = !has_dns && sockets.iter().any(is_default_for_http) && !is_dns_left_to_consul(&config.dns);
-    is_lost.then(|| LocalFault {
+    let has_default_http = sockets.iter().any(is_default_for_http);
+    let is_dns_missing = !has_dns && has_default_http && !is_dns_left_to_consul(&config.dns);
+    is_dns_missing.then(|| LocalFault {
         text: "serves no DNS".to_owned(),
         cause: format!(
             "another process used {address} at its start; free the port or set dns.listen, and restart the node"

@@ -27,7 +27,7 @@ pub(super) struct MemberAddressUpdater {
 impl MemberAddressUpdater {
     /// Announces each new address of this host. Never returns.
     pub(super) async fn announce_changes(mut self) {
-        // The node returns to these addresses whenever the host has them. So an address that comes late wins over one that came earlier.
+        // The node returns to these addresses whenever the host has them, even if an interface gets one only after the node has switched.
         let usual: Vec<SocketAddr> = self.address_in_membership().await.into_iter().chain([self.current]).collect();
         loop {
             if let Some(selected) = self.select_address(&usual).await
@@ -54,12 +54,13 @@ impl MemberAddressUpdater {
     async fn select_address(&self, usual: &[SocketAddr]) -> Option<SocketAddr> {
         let listen = self.listen;
         let known = [usual, &[self.current]].concat();
-        // A host with many containers has hundreds of interfaces.
+        // Listing the interfaces blocks, and a host with many containers has hundreds of them.
         if let Some(kept) = spawn_blocking(move || local_address::first_local_address(&known, listen)).await.ok()? {
             return Some(kept);
         }
         let reached = self.consensus.announcer().reachable_member_addresses().await;
-        if reached.is_empty() && self.consensus.status().members.len() > 1 {
+        let is_cut_off = reached.is_empty() && self.consensus.status().members.len() > 1;
+        if is_cut_off {
             return None;
         }
         let toward = reached.iter().find_map(|address| address.parse().ok());

@@ -61,7 +61,7 @@ pub(super) struct MemberFileWriter {
 }
 
 impl MemberFileWriter {
-    /// Runs until `stop`, and updates the file once more then.
+    /// Keeps the file current until `stop`, and then updates it one last time. Logs only the first failure of a series.
     pub(super) async fn run(self, stop: CancellationToken) {
         // A file that cannot be read is replaced.
         let mut written = MemberFile::load(&self.data_dir).ok().flatten();
@@ -92,7 +92,7 @@ impl MemberFileWriter {
         Ok(())
     }
 
-    /// Returns `None` while this node does not know its cluster yet.
+    /// Returns what the file should contain; `None`: this node does not know its own membership or the active CA yet.
     fn current_content(&self) -> Result<Option<MemberFile>, ClusterCaError> {
         let Identity { cluster_id, node_id, name, epoch, .. } = self.consensus.identity().clone();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
@@ -103,6 +103,7 @@ impl MemberFileWriter {
                 let Some(pin) = ca.active_ca_pin()? else { return Ok(None) };
                 Some(pin)
             }
+            // The cluster has no CA of its own.
             Some(_) | None => None,
         };
         if self.consensus.member(node_id).is_none() {

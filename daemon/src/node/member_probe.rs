@@ -67,10 +67,12 @@ fn reply_from_error(error: &CallError) -> SurveyReply {
     }
 }
 
-/// Returns what an error of TLS shows. It needs a response, so a node runs, whichever side has refused the other.
+/// Searches `error` and its sources for a TLS error, and converts that to a reply; `None`: there is none. A TLS error proves that a node
+/// runs at the address, whichever side has refused the other.
 fn reply_from_tls_error(error: &(dyn Error + 'static)) -> Option<SurveyReply> {
-    let of_tls = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
-    match of_tls {
+    let tls_error =
+        error.downcast_ref::<io::Error>().and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
+    match tls_error {
         Some(
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired)
             | rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }),

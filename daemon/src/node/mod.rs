@@ -114,7 +114,8 @@ struct HttpServer {
 }
 
 impl HttpServer {
-    /// Completes the requests in progress.
+    /// Stops the server, and waits for the requests in progress. First records whether the ports close. They stay open if the service
+    /// manager holds them and may start another process.
     async fn close(&mut self, end: ExitReason) {
         let may_restart = match end {
             ExitReason::Requested => !power_off::is_stop_without_restart(),

@@ -203,7 +203,8 @@ pub(super) fn fence_if_rollback_marked(data_dir: &Path, disks: &DiskStateTracker
     Ok(())
 }
 
-/// Moves the data of this node aside, if an earlier process has marked it.
+/// Moves the data of this node aside, if an earlier process has marked it. If a token for joining again is stored, it then installs the
+/// key with which the stopped node has asked for admission, if there is one.
 pub(super) fn quarantine_data_if_marked(storage_settings: &StorageConfig) -> Result<(), NodeError> {
     let name = format!("put-back-{}", Clock::start().wall().as_millis());
     let moved = storage::quarantine_if_requested(storage_settings, &name);
@@ -216,7 +217,7 @@ pub(super) fn quarantine_data_if_marked(storage_settings: &StorageConfig) -> Res
                                                      again, under another id");
     }
     if storage_settings.data_dir.join(TOKEN_FILE).exists() {
-        // The cluster counts the use of a token once for each key, and returns the same membership.
+        // With the same key, the join does not count as another use of the token, and returns the same membership.
         let admitted = IdentityFiles::in_data_dir(&admitted_key_dir(&storage_settings.data_dir));
         let copied = IdentityFiles::in_data_dir(&storage_settings.data_dir).copy_joining_key(&admitted);
         copied.map_err(|error| NodeError::WriteIdentity { source: io::Error::other(error) })?;
@@ -248,7 +249,7 @@ pub(super) fn store_token(data_dir: &Path, token: &Token) -> Result<(), DurableE
     durable::write(&data_dir.join(TOKEN_FILE), token.render().as_bytes())
 }
 
-/// Removes the token after the node has joined.
+/// Removes the token, and the copy of the key that was admitted with it, after the node has joined.
 pub(super) fn remove_token(data_dir: &Path) {
     let admission = admitted_key_dir(data_dir);
     // Without the token, the key belongs to an interrupted command, which needs it when it is repeated.

@@ -112,10 +112,10 @@ impl Reloader {
         }
     }
 
-    /// Reloads at each SIGHUP or request until `stop`.
+    /// Reloads at each SIGHUP or request until `stop`. In between, checks periodically whether the file has changes that are not in force.
     pub(super) async fn run(mut self, mut hangups: ReloadSignals, stop: CancellationToken) {
         while let Some(request) = stop.run_until_cancelled(timeout(FILE_POLL_INTERVAL, hangups.next())).await {
-            // Reading files blocks, so it must not happen on a thread that serves peers.
+            // Reading files blocks, so it must not happen on a thread that serves peers. The task takes `self`, and hands it back.
             let work = tokio::task::spawn_blocking(move || {
                 match request {
                     Ok(requester) => {

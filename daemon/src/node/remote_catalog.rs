@@ -237,13 +237,13 @@ impl RemoteCatalog {
         Ok(response.into_parts().0.headers)
     }
 
-    /// Reads the rows without a heartbeat, and waits until no check has its status from before the reboot. The first heartbeat makes the host
-    /// passing, which would put its dead instances into DNS.
+    /// Reads the rows without sending a heartbeat, and waits a limited time until no check has its status from before the reboot. The first
+    /// heartbeat makes the host passing, which would put its dead instances into DNS.
     async fn wait_for_check_reset(&self) -> Result<(), PollError> {
         let path = format!("/v1/internal/agent/rows?version={VERSION_MAX}");
         let request = upstream::build_request(Method::GET, &path, Bytes::new())?;
         let response = self.upstream.send_own_request(request).await?;
-        // The next request repeats any error.
+        // A refusal is ignored here, because the poll that follows gets the same one.
         if response.status() != StatusCode::OK {
             return Ok(());
         }
@@ -292,7 +292,7 @@ impl RemoteCatalog {
             && revoked > self.upstream.revocation_index()
         {
             self.upstream.record_revocation_index(revoked);
-            // Clients that wait for a change of a service may have lost the permission to read it.
+            // Wakes the clients that wait for a change of a service, because they may have lost the permission to read it.
             self.rows.send_modify(|_| ());
         }
         self.cluster_info_id
@@ -378,7 +378,7 @@ impl RemoteCatalog {
         self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
     }
 
-    /// Writes over a connection of its own, which works although the channel or its threads fail. The new rows arrive like a change of the leader.
+    /// Writes over a separate connection, which works even if the channel or its threads fail. The cached rows change with the next poll.
     pub(super) async fn write_without_channel(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
         let began = Instant::now();
         let sent = async {

@@ -81,13 +81,14 @@ async fn watch_sealing_key(faults: &LocalFaults, certificates: &CertificateStatu
     }
 }
 
-/// Returns at once unless this node has certificate files.
+/// Keeps the handshake fault current. Probes the members only after new files or a failed handshake, and while the fault lasts. Returns at
+/// once unless this node has certificate files.
 async fn watch_handshakes(faults: &LocalFaults, certificates: &CertificateStatus, consensus: &Consensus) {
     let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
     loop {
         sleep(CHECK_INTERVAL).await;
         if certificates.not_ready_reason().is_some() {
-            // That explains every failed handshake.
+            // This node's own certificate is invalid, which is a fault of its own and explains every failed handshake.
             faults.set(HANDSHAKE_FAULT, None);
         } else if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
             faults.set(HANDSHAKE_FAULT, handshake_fault(consensus, &certificates.pool).await);
@@ -95,8 +96,10 @@ async fn watch_handshakes(faults: &LocalFaults, certificates: &CertificateStatus
     }
 }
 
-/// Makes a new handshake with each member. Open connections outlast a change of the CA, so a forgotten server looks healthy until the next
-/// election. A server that a majority refuses counts as unhealthy, like one whose certificate has expired.
+/// Makes a new handshake with each other member, and returns a fault if any fails. If that affects a majority of the voters, the fault
+/// prevents serving, like an expired certificate.
+///
+/// Open connections outlast a change of the CA. Without new handshakes, a server with outdated files looks healthy until the next election.
 async fn handshake_fault(consensus: &Consensus, pool: &Pool) -> Option<LocalFault> {
     let members = consensus.status().members;
     let others = members.iter().filter(|member| member.peer.id != consensus.identity().node_id);
@@ -141,10 +144,11 @@ fn renewal_fault(cause: String) -> LocalFault {
     LocalFault { text: "needs new certificate files".to_owned(), cause, prevents_serving: false }
 }
 
+/// Records a fault while this node refuses connections, because of a configured limit or for lack of file descriptors.
 async fn watch_connections(faults: &LocalFaults, refusals: &RefusalCounters) {
     let mut failed_opens = 0;
     let count = || {
-        // Without a free descriptor, a connection is not even accepted.
+        // Without a free descriptor, no connection is accepted and no counter rises. So a failure to open a file counts as a refusal.
         if File::open("/dev/null").is_err() {
             failed_opens += 1;
         }
@@ -165,9 +169,9 @@ async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut c
     let mut known_count = 0;
     let mut refused_at = None;
     loop {
-        let count = count();
-        if count != known_count {
-            known_count = count;
+        let current_count = count();
+        if current_count != known_count {
+            known_count = current_count;
             refused_at = Some(Instant::now());
         }
         let is_recent = refused_at.is_some_and(|at| at.elapsed() < REFUSAL_RETENTION);
@@ -180,7 +184,7 @@ async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut c
     }
 }
 
-/// Open files stay usable after their deletion, but the next start would find nothing.
+/// Records a fault while the data directory is missing. Open files stay usable after their deletion, but the next start would find nothing.
 async fn watch_data_dir(faults: &LocalFaults, data_dir: &Path) {
     loop {
         let is_gone = tokio::fs::try_exists(data_dir).await.is_ok_and(|exists| !exists);
@@ -194,7 +198,8 @@ async fn watch_data_dir(faults: &LocalFaults, data_dir: &Path) {
     }
 }
 
-/// The node works again after it has rejoined, but an operator has to learn of the loss. The file is written only before a restart.
+/// Records a fault until an operator deletes the file about discarded writes. Returns then, because the file is written only before a
+/// restart. The node works again after it has rejoined, but the operator has to learn of the loss.
 async fn watch_discarded_writes(faults: &LocalFaults, data_dir: &Path) {
     let file = data_dir.join(DISCARDED_WRITES_FILE);
     while let Ok(why) = tokio::fs::read_to_string(&file).await {

@@ -44,7 +44,7 @@ impl ServerSearch {
         }
     }
 
-    /// Searches whenever no server can be reached. Returns when this host has joined another cluster.
+    /// Searches for servers whenever none can be reached, and handles requests to join. Returns when this host has joined another cluster.
     pub(super) async fn run(self, mut requests: InitOrJoinReceiver) {
         loop {
             tokio::select! {
@@ -76,8 +76,8 @@ impl ServerSearch {
         addresses
     }
 
-    /// Joins with a token for agents. In the same cluster, this host keeps its services, because it proves the same key. A token for members is
-    /// kept for the next start, because this process cannot be one.
+    /// Joins with a token for agents. In the same cluster, this host keeps its services, because it proves the same key. Any other token is
+    /// only stored for the next start, because this process cannot become a member.
     async fn join(&self, token: Token) -> Result<InitOrJoinOutcome, InitOrJoinError> {
         if !matches!(token.purpose(), Purpose::Agent { .. }) {
             rejoin::store_token(&self.data_dir, &token).map_err(|error| InitOrJoinError::failed(&error))?;
@@ -86,10 +86,11 @@ impl ServerSearch {
         let files = self.certificate.as_ref().and_then(PeerTls::file_credentials);
         let mut joined =
             agent_entry::join_again(&token, self.candidate_addresses().await, &self.identity, files).await?;
-        // In the same cluster, a copy of this host may use the same key.
-        joined.is_unused = joined.cluster_id != self.identity.cluster_id;
+        let is_same_cluster = joined.cluster_id == self.identity.cluster_id;
+        // The identity counts as unused only in another cluster. In the same one, a copy of this host may use the same key.
+        joined.is_unused = !is_same_cluster;
         joined.store(&self.data_dir).map_err(|error| InitOrJoinError::failed(&error))?;
-        if joined.cluster_id == self.identity.cluster_id {
+        if is_same_cluster {
             self.upstream.set_servers(joined.pin, joined.servers);
         }
         Ok(InitOrJoinOutcome { cluster_id: joined.cluster_id, node_id: 0 })

@@ -151,14 +151,16 @@ pub(super) async fn report_when_caught_up(consensus: Consensus, caught_up: Ready
     }
 }
 
-/// Reports the start as complete if this node stays without a leader, fenced, or in an incomplete cluster. That can last for ever, and the boot of the host waits
-/// for the start. `/health/ready` continues to fail.
+/// Reports the start as complete if this node has been unable to catch up for [`LEADER_TIMEOUT`]. That state can last for ever, and the
+/// boot of the host waits for the start. `/health/ready` continues to fail.
 pub(super) async fn report_started_if_leaderless(consensus: Consensus, supervisor: Supervisor) {
-    let mut last_contact = Instant::now();
+    let mut last_able_at = Instant::now();
     while !supervisor.is_ready() {
-        if consensus.leader().is_some() && consensus.fence_reason().is_none() && !origin::is_incomplete(&consensus) {
-            last_contact = Instant::now();
-        } else if last_contact.elapsed() >= LEADER_TIMEOUT {
+        let is_able_to_catch_up =
+            consensus.leader().is_some() && consensus.fence_reason().is_none() && !origin::is_incomplete(&consensus);
+        if is_able_to_catch_up {
+            last_able_at = Instant::now();
+        } else if last_able_at.elapsed() >= LEADER_TIMEOUT {
             tracing::warn!(
                 "this node cannot catch up with a leader; its start counts as complete, and it continues to wait"
             );

@@ -82,7 +82,8 @@ impl Order {
         Order { near: Near::parse(near, client), stable_for: None }
     }
 
-    /// Sorts the elements. `host` returns the name and the address of an element's host.
+    /// Shuffles the elements, and puts the near ones first. A stable order shuffles by a hash of the client and the host, so it repeats.
+    /// `host` returns the name and the address of an element's host.
     pub(crate) fn arrange<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
         let Some(client) = &self.stable_for else { return self.near.shuffle_near_first(elements, host) };
         elements.sort_by_cached_key(|element| {

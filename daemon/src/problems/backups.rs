@@ -79,12 +79,13 @@ fn differing_settings(servers: &[MemberBackupSettings]) -> Vec<Problem> {
     problems
 }
 
+/// Returns a problem if this voter does not save to the destination of the cluster. A server that keeps a copy of its own is exempt.
 fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
     if !server.voter || server.settings.own_copy {
         return None;
     }
     let (wanted, model) = cluster_destination(servers)?;
-    let own = match &server.settings.destination {
+    let deviation = match &server.settings.destination {
         Some(own) if own != wanted => format!("saves to {own}"),
         None if server.must_report && (wanted.is_configured() || !wanted.encryption.is_empty()) => {
             "has reported no destination".to_owned()
@@ -92,7 +93,7 @@ fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSe
         Some(_) | None => return None,
     };
     let text = format!("{} lacks the backup settings of {}", server.node, model.node);
-    let cause = format!("{} {own}, but {} saves to {wanted}", server.node, model.node);
+    let cause = format!("{} {deviation}, but {} saves to {wanted}", server.node, model.node);
     Some(server_problem(server, "backup-destination", ProblemReason::BackupSettingsDiffer, text, cause))
 }
 
@@ -107,16 +108,18 @@ fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
     Some(server_problem(server, "backup-outdated", ProblemReason::BackupSettingsOutdated, text, cause))
 }
 
+/// Returns a problem if this voter lacks the notification receiver that most servers use. Only receivers of voters are candidates.
 fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
-    let has_one =
+    let is_voter_with_receiver =
         |one: &&MemberBackupSettings| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
-    let users = |one: &&MemberBackupSettings| {
+    let user_count = |one: &&MemberBackupSettings| {
         servers.iter().filter(|other| other.settings.receiver == one.settings.receiver).count()
     };
-    // Of several maxima, the last one is returned.
-    let model = servers.iter().rev().filter(has_one).max_by_key(users)?;
-    let is_known = server.must_report || server.settings.receiver.is_some();
-    if !server.voter || !is_known || server.settings.receiver == model.settings.receiver {
+    // `max_by_key` returns the last maximum, so the reversal lets the first server win a tie.
+    let model = servers.iter().rev().filter(is_voter_with_receiver).max_by_key(user_count)?;
+    let is_receiver_known = server.must_report || server.settings.receiver.is_some();
+    let deviates = server.voter && is_receiver_known && server.settings.receiver != model.settings.receiver;
+    if !deviates {
         return None;
     }
     let text = format!("{} lacks the address for notifications of {}", server.node, model.node);

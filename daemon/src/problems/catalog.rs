@@ -237,12 +237,12 @@ fn explaining_instance<'i, 'f, 'v>(
     instances: &'i [FailingInstance<'f, 'v>],
     is_down: bool,
 ) -> Option<&'i FailingInstance<'f, 'v>> {
-    let mut failing = instances.iter().filter(|instance| instance.check_output().is_some());
-    let by_own_check = failing.clone().filter(|instance| !instance.cause.check.is_of_host);
+    let mut with_output = instances.iter().filter(|instance| instance.check_output().is_some());
+    let by_own_check = with_output.clone().filter(|instance| !instance.cause.check.is_of_host);
     // An instance that runs, or is starting, explains the state of its service better than one that waits for a lock.
     match by_own_check.min_by_key(|instance| instance.state.is_passive()) {
         Some(instance) => Some(instance),
-        None if is_down => failing.next().or_else(|| instances.first()),
+        None if is_down => with_output.next().or_else(|| instances.first()),
         None => None,
     }
 }
@@ -264,7 +264,7 @@ fn named_hosts(example: &FailingInstance<'_, '_>, instances: &[FailingInstance<'
 /// Returns the step that shows the journal of the unit that this output reports on, and of the service that it guards.
 fn journal_step(host: &str, output: &str) -> Option<NextStep> {
     let unit = UnitReport::parse(output)?.unit;
-    // Any client that may update a check chooses its output.
+    // The name is validated because it goes into a shell command, and any client that may update a check chooses its output.
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@:\\".contains(&byte);
     if unit.is_empty() || !unit.bytes().all(is_name) {
         return None;
@@ -283,10 +283,15 @@ fn cause_from_output(output: &str) -> String {
         Some(last_line) if !is_web_page => last_line,
         Some(_) | None => status.trim(),
     };
-    // A long line ends with the reason.
+    shorten_to_end(line)
+}
+
+/// Shortens a long line to its last words, because the reason is at its end.
+fn shorten_to_end(line: &str) -> String {
     let Some((cut, _)) = line.char_indices().rev().nth(CAUSE_CHARS_MAX) else { return line.to_owned() };
-    let rest = &line[cut..];
-    format!("…{}", rest.find(' ').map_or(rest, |space| &rest[space..]))
+    let tail = &line[cut..];
+    let whole_words = tail.find(' ').map_or(tail, |space| &tail[space..]);
+    format!("…{whole_words}")
 }
 
 fn truncate_output(output: &str) -> String {

@@ -38,7 +38,7 @@ pub(super) fn member_problems(
     let missed: Vec<&Member> = status.members.iter().filter(is_missed).collect();
     let mut found: Vec<Problem> = missed.iter().map(|member| member_problem(status, member, now_ms)).collect();
     if status.leader.is_none() {
-        // One problem in all: the missing members are why no other one can lead.
+        // The missing members are attached to the quorum problem, so that the summary shows a single problem.
         found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM_PROBLEM_ID.to_owned()));
         found.push(no_leader_problem(status));
     } else if let Some(first_missed) = missed.first() {
@@ -95,9 +95,9 @@ pub(super) fn member_problem_id(name: &str) -> String {
 fn no_leader_problem(status: &ClusterStatus) -> Problem {
     let voters = status.members.iter().filter(|member| member.voter);
     let reached = voters.clone().filter(|voter| voter.state != Some(MemberState::Down)).count();
-    // The others may have a leader that this node does not reach.
-    let is_alone = reached < majority(voters.count());
-    let text = if is_alone {
+    // In a minority, this node can speak only of its own writes: the unreachable voters may have a leader.
+    let is_in_minority = reached < majority(voters.count());
+    let text = if is_in_minority {
         with_effect("no quorum", &format!("writes on {} fail", status.node.name))
     } else {
         with_effect("the cluster has no leader", "writes fail")
@@ -110,15 +110,19 @@ fn tolerance_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: &
     // A silent voter loses its vote after a while, and gets it back later.
     let is_meant_to_vote =
         |member: &&Member| member.voter || (member.state == Some(MemberState::Down) && !learners.contains(&member.id));
-    let intended = status.members.iter().filter(is_meant_to_vote).count().saturating_sub(1) / 2;
+    let intended_voters = status.members.iter().filter(is_meant_to_vote).count();
+    let intended_tolerance = intended_voters.saturating_sub(1) / 2;
     let left = status.failure_tolerance;
     // Without a report of the leader, nothing is known about the other members.
-    if status.healthy.is_none() || u64::from(left) >= to_u64(intended) {
+    if status.healthy.is_none() || u64::from(left) >= to_u64(intended_tolerance) {
         return None;
     }
     let (severity, text) = match left {
         0 => (Severity::Critical, "the next failure stops the cluster".to_owned()),
-        _ => (Severity::Warning, format!("the cluster tolerates only {left} of the intended {intended} failures")),
+        _ => (
+            Severity::Warning,
+            format!("the cluster tolerates only {left} of the intended {intended_tolerance} failures"),
+        ),
     };
     Some(Problem {
         explanation: Explanation { explained_by: Some(member_problem_id(&missed.name)), ..Explanation::default() },

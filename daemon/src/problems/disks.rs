@@ -70,6 +70,8 @@ impl WriteObstacle {
         })
     }
 
+    /// Adds this obstacle as the problem of the member. It replaces an existing one, and keeps its start time. On the leader it is
+    /// critical.
     fn replace_member_problem(self, found: &mut Vec<Problem>, status: &ClusterStatus, name: &str) {
         let WriteObstacle { reason, text, cause, effect_on_writes } = self;
         let id = member_problem_id(name);
@@ -93,11 +95,13 @@ impl WriteObstacle {
     }
 }
 
+/// Adds a fault that the member `name` reports. A fault that prevents serving replaces the general problem of that member.
 fn add_local_fault(found: &mut Vec<Problem>, status: &ClusterStatus, name: &str, subject: &str, fault: &LocalFault) {
     let id = if fault.prevents_serving { member_problem_id(name) } else { format!("{subject}/{name}") };
     found.retain(|problem| problem.id != id);
-    // This node has not asked the leader. The members that it misses are probably well.
-    if fault.prevents_serving && name == status.node.name && status.leader.is_some() && status.healthy.is_none() {
+    let lacks_leader_report = status.leader.is_some() && status.healthy.is_none();
+    if fault.prevents_serving && name == status.node.name && lacks_leader_report {
+        // The fault is on this node itself, so the members that it cannot reach are probably well.
         found.retain(|problem| problem.reason != Some(ProblemReason::MemberDown));
     }
     found.push(Problem {

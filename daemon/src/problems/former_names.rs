@@ -53,7 +53,7 @@ impl NameRecord {
 /// Records the name that this leader uses, and keeps the former names current. Never returns.
 pub(crate) async fn record_datacenter_name(consensus: &Consensus, name: &str) {
     loop {
-        // The record may be among the entries of earlier leaders.
+        // The permit waits for the entries of earlier leaders, which may contain the record.
         if consensus.permit(Consistency::Leader).await.is_ok()
             && let Err(error) = record(consensus, name).await
         {
@@ -63,6 +63,7 @@ pub(crate) async fn record_datacenter_name(consensus: &Consensus, name: &str) {
     }
 }
 
+/// Writes the updated record if it differs from the stored one. Writes nothing if the stored record changes in the meantime.
 async fn record(consensus: &Consensus, name: &str) -> Result<(), ReportError> {
     let (before, after) =
         consensus.state().view().and_then(|view| Ok((NameRecord::read(&view)?, updated(&view, name)?)))?;
@@ -81,7 +82,9 @@ fn updated(view: &View, name: &str) -> Result<NameRecord, StateError> {
     let mut record = NameRecord::read(view)?;
     record.rename(name, view.applied_index()?.get());
     for former in std::mem::take(&mut record.former) {
-        if !(Rename { former: &former, current: name }).outdated_objects(view)?.is_empty() {
+        let rename = Rename { former: &former, current: name };
+        let is_still_used = !rename.outdated_objects(view)?.is_empty();
+        if is_still_used {
             record.former.push(former);
         }
     }

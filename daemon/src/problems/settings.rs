@@ -52,9 +52,11 @@ pub(super) fn agent_fault_problems(view: &View) -> Result<Vec<Problem>, StateErr
 
 /// Returns one problem for each member that uses another name of the datacenter than most members do. In a tie, the first member decides.
 pub(super) fn datacenter_mismatches(members: &[MemberDatacenter]) -> Vec<Problem> {
-    let users = |one: &&MemberDatacenter| members.iter().filter(|other| other.name == one.name).count();
-    // Of several maxima, the last one is returned.
-    let Some(MemberDatacenter { name: usual, .. }) = members.iter().rev().max_by_key(users) else { return Vec::new() };
+    let user_count = |one: &&MemberDatacenter| members.iter().filter(|other| other.name == one.name).count();
+    // `max_by_key` returns the last maximum, hence the reversal.
+    let Some(MemberDatacenter { name: usual, .. }) = members.iter().rev().max_by_key(user_count) else {
+        return Vec::new();
+    };
     let mut problems = Vec::new();
     for MemberDatacenter { member, name } in members.iter().filter(|member| member.name != *usual) {
         let text = format!("{member} calls the datacenter {name} instead of {usual}");

@@ -5,7 +5,7 @@ use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
 
-/// Returns one problem for all of them.
+/// Returns one problem that names all former members which continue the cluster separately; `None`: there are none.
 pub(super) fn find_problem(view: &View) -> Result<Option<Problem>, StateError> {
     let Some((QuorumLossRecovery { mut excluded_members, epoch, .. }, _)) = QuorumLossRecovery::read_record(view)?
     else {

@@ -64,7 +64,8 @@ impl ProblemImpact {
 }
 
 impl Summary {
-    /// `found`: the problems that the client may see.
+    /// Links the problems to their causes, sets planned maintenance apart, and sorts the rest. `found`: the problems that the client may
+    /// see.
     pub(super) fn from_problems(mut found: Vec<Problem>, gaps: &MissingInformation, now_ms: u64) -> Summary {
         link_causes(&mut found);
         let is_planned = |problem: &Problem| {
@@ -74,6 +75,7 @@ impl Summary {
                 && lasts_ms < MAINTENANCE_MS_MAX
         };
         let (planned_maintenance, mut problems): (Vec<_>, Vec<_>) = found.into_iter().partition(is_planned);
+        // Root causes come first, then the more severe problems, then those that explain more.
         let order = |problem: &Problem| {
             let Explanation { explained_by, explains, .. } = &problem.explanation;
             (explained_by.is_some(), problem.severity, Reverse(*explains), problem.kind)

@@ -64,10 +64,10 @@ pub(crate) async fn record_two_voters(consensus: Consensus, clock: Clock) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let voters = consensus.status().members.iter().filter(|member| member.is_voter).count();
-        two_since = (voters == 2).then(|| two_since.unwrap_or_else(Instant::now));
-        let observed = two_since.map(|since| since.elapsed());
+        two_since = if voters == 2 { two_since.or_else(|| Some(Instant::now())) } else { None };
+        let two_voters_for = two_since.map(|since| since.elapsed());
         if consensus.leading_term().is_some()
-            && let Err(error) = update_record(&consensus, observed, clock.wall().as_millis()).await
+            && let Err(error) = update_record(&consensus, two_voters_for, clock.wall().as_millis()).await
         {
             tracing::warn!(error = chain(&error), "cannot record whether the cluster has two voters");
         }

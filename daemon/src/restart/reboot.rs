@@ -180,7 +180,8 @@ pub async fn report_boot(
     Ok(follows_turn)
 }
 
-/// Returns whether the host has the turn of an earlier boot, and records there that it has booted.
+/// If the host took the reboot lock in an earlier boot, records in the lock that it has booted. Returns whether it holds such a lock,
+/// even if that was already recorded.
 async fn mark_turn_as_booted(consensus: &Consensus, request: BootRequest<'_>) -> Result<bool, RestartLockError> {
     restart_lock::update(consensus, |_, lock| {
         let earlier_turn = turn_of(&lock, request.host).filter(|turn| turn.host.boot_id != request.boot_id);

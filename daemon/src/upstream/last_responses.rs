@@ -41,6 +41,7 @@ impl<Q: Clone + Eq + Hash, A, const BYTES_MAX: usize> LastResponses<Q, A, BYTES_
         }
     }
 
+    /// Removes the responses that were needed least recently, until a share of the limit is free.
     fn evict(&mut self) {
         let mut oldest_first: Vec<_> =
             self.entries.iter().map(|(request, last)| (last.last_needed, request.clone())).collect();

@@ -42,10 +42,10 @@ pub fn report_missing_leader(upstream: &Upstream) {
 pub async fn seek_channel_with_leader(upstream: &Upstream) {
     loop {
         upstream.shared.leader_lost.notified().await;
-        // Otherwise a gateway that takes turns could give each of several clients the same server every time.
+        // The delay is random, because a round-robin gateway could give each of several clients the same server every time.
         sleep(POLL_INTERVAL_MIN.mul_f64(rand::random())).await;
         let Some(channel) = Box::pin(open_channel_with_leader(upstream)).await else { continue };
-        // After an election, all servers have the leader.
+        // After an election, the channel in use has a leader again too, and is kept.
         if Box::pin(upstream.current_has_leader()).await {
             continue;
         }
@@ -110,16 +110,16 @@ impl Upstream {
         }
     }
 
-    /// Returns this server as soon as it has a leader while the one in use has none.
+    /// Polls this server, and returns it as soon as it has a leader while the server in use has none. Backs off while it does not answer.
     async fn wait_for_leader_at<'s>(&self, server: &'s str) -> &'s str {
         let mut pause = POLL_INTERVAL_MIN;
         let mut connection = None;
         loop {
             if self.current_server().as_deref() != Some(server) {
-                let response =
+                let has_leader =
                     timeout(RECONNECT_TIMEOUT, Box::pin(self.probe_has_leader(server, &mut connection))).await;
-                match response.ok().flatten() {
-                    // After an election, all servers have the leader.
+                match has_leader.ok().flatten() {
+                    // After an election, the server in use has a leader again too, and is kept.
                     Some(true) if !Box::pin(self.current_has_leader()).await => return server,
                     Some(_) => pause = POLL_INTERVAL_MIN,
                     None => pause = (pause * 2).min(POLL_INTERVAL_MAX),

@@ -65,8 +65,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the time to connect. A server that is avoided or has no leader has none, so that this host does not return to one that it had
-    /// to leave.
+    /// Returns the server and the time to connect to it. The time is `None` if the server is avoided, is unreachable or has no leader, so
+    /// that this host does not return to a server that it had to leave.
     async fn measure_connect_time(&self, server: String) -> (String, Option<Duration>) {
         if self.state().silent_channels.is_avoided(&server, time_since_boot()) {
             return (server, None);

@@ -128,7 +128,7 @@ fn acquire(
     }
     let lock_index = match old {
         Some(head) if is_held_by_session => head.lock_index,
-        _ => next_lock_index(w, key, old.map_or(0, |head| head.lock_index))?,
+        _ => advance_lock_index(w, key, old.map_or(0, |head| head.lock_index))?,
     };
     let before = old.unwrap_or_else(|| EntryHead::new(index, flags));
     debug_assert!(lock_index >= before.lock_index, "a lock index never decreases");
@@ -218,6 +218,7 @@ fn is_in_lock_delay(w: &Writes<'_>, key: &[u8]) -> Result<bool, StateError> {
 
 /// Deletes the lock delays that have passed.
 fn prune_delays(w: &mut Writes<'_>, now: u64) -> Result<(), StateError> {
+    // Each key of `LOCK_DELAYS_BY_END` is the big-endian end of a delay, followed by the locked key. So bytes compare like times.
     let now = now.to_be_bytes();
     while let Some((order, _)) = w.tables.at(LOCK_DELAYS_BY_END).first(&w.txn)? {
         if order >= now.as_slice() {
@@ -267,7 +268,9 @@ pub(crate) fn raise_all_lock_indexes(w: &mut Writes<'_>, next: Index) -> Result<
     keys.iter().try_for_each(|key| store_lock_index(w, key, next.get()))
 }
 
-fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64, StateError> {
+/// Stores and returns the next lock index of a key. It is one above both the stored index and `of_entry`, the index in its entry. A key
+/// without a stored index starts from the floor of the forgotten keys. Before such a key is added, a full table is pruned.
+fn advance_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64, StateError> {
     let last = match w.tables.at(LOCK_INDEXES).get(&w.txn, key)? {
         Some(record) => decode_lock_index(record).map_err(|e| LOCK_INDEXES.damaged(e))?,
         None => {

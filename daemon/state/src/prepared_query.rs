@@ -148,12 +148,13 @@ impl View {
     /// Returns the prepared query for a name: the query with exactly this name, else the template with the longest prefix of it.
     pub fn prepared_query_matching(&self, name: &str) -> Result<Option<Row<PreparedQuery<'_>>>, StateError> {
         let mut key = name_lookup_key(name);
-        let whole = key.len();
+        let full_name_len = key.len();
         while !key.is_empty() {
             if let Some(id) = self.store.tables.at(PREPARED_QUERIES_BY_NAME).get(&self.txn, &key)? {
                 let invalid = |_| PREPARED_QUERIES_BY_NAME.damaged(DecodeError::Invalid { what: "query id" });
                 let query = self.prepared_query(id.try_into().map_err(invalid)?)?;
-                if key.len() == whole || query.as_ref().is_some_and(|query| query.value.is_template) {
+                let is_exact_match = key.len() == full_name_len;
+                if is_exact_match || query.as_ref().is_some_and(|query| query.value.is_template) {
                     return Ok(query);
                 }
             }

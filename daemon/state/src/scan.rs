@@ -62,8 +62,11 @@ impl View {
         Ok(checksum)
     }
 
-    /// Checks the tree between two records that follow each other; `None` is an end of the table. A scan does not read the keys in branch
-    /// pages, but lookups depend on them. If a lookup finds the first and the last key of each leaf page, it finds all.
+    /// Checks that two consecutive records are in order, and that lookups find them unless they share a page. `None` is an end of the
+    /// table.
+    ///
+    /// A scan does not read the keys in branch pages, but lookups depend on them. If lookups find the first and the last key of each leaf
+    /// page, they find all keys.
     fn check_btree_between(
         &self,
         table: Table,
@@ -74,7 +77,8 @@ impl View {
             if before >= after {
                 return Err(StateError::Damaged { what: "its keys are out of order" });
             }
-            if before.as_ptr().addr() / PAGE_BYTES_MIN == after.as_ptr().addr() / PAGE_BYTES_MIN {
+            let is_same_page = before.as_ptr().addr() / PAGE_BYTES_MIN == after.as_ptr().addr() / PAGE_BYTES_MIN;
+            if is_same_page {
                 return Ok(());
             }
         }

@@ -33,7 +33,7 @@ pub(super) fn unit_text(root: &Path, main: &str, listen_directive: &str) -> io::
     copy_with(root, main, &own_lines)
 }
 
-/// Returns the name and the present text of each added unit.
+/// Returns the name and the new text of each added unit: a fresh copy of its main unit, followed by its own lines. Writes nothing.
 pub(super) fn renewed_units(root: &Path) -> Vec<(String, io::Result<String>)> {
     let units = files_in(&root.join(RUNTIME_UNIT_DIR.trim_start_matches('/')), ".socket");
     let mut renewed = Vec::new();
@@ -54,7 +54,7 @@ pub(super) fn renewed_units(root: &Path) -> Vec<(String, io::Result<String>)> {
 fn copy_with(root: &Path, main: &str, own_lines: &str) -> io::Result<String> {
     let dirs = UNIT_DIRS.map(|dir| root.join(dir));
     let unit = dirs.iter().map(|dir| dir.join(main)).find(|path| path.exists()).ok_or(io::ErrorKind::NotFound)?;
-    // Sorted by name. Later entries replace earlier ones.
+    // The map sorts the drop-ins by name. The directories are read in reverse, so that the first one wins if a name occurs twice.
     let drop_ins: BTreeMap<String, PathBuf> =
         dirs.iter().rev().flat_map(|dir| files_in(&dir.join(format!("{main}.d")), ".conf")).collect();
     let texts = std::iter::once(unit).chain(drop_ins.into_values()).filter(|path| path.exists()).map(std::fs::read);

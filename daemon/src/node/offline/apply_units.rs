@@ -50,7 +50,7 @@ struct SocketUnit {
 }
 
 pub(super) fn run(args: &Args) -> ExitCode {
-    // The daemon reports an invalid configuration. A reload would reset the sockets to their defaults.
+    // An invalid configuration changes nothing, because a reload would reset the sockets to their defaults. The daemon reports the error.
     let Some(generated) = units::generate_if_valid(args) else { return ExitCode::SUCCESS };
     match apply(&generated) {
         Ok(()) => ExitCode::SUCCESS,
@@ -131,15 +131,17 @@ impl SocketUnit {
         format!("{}{NAME_INFIX}{protocol}-{}:{}.socket", self.name, listen.address.ip(), listen.address.port())
     }
 
-    /// Closes what a reload has left open. Returns whether there was something.
+    /// Removes the extra units that are no longer needed. Then stops the main unit if it is unwanted or needs a restart. Returns whether
+    /// any unit was stopped.
     fn close_unwanted(&mut self, is_wanted: bool) -> io::Result<bool> {
         let mut has_closed = false;
         let prefix = format!("{}{NAME_INFIX}", self.name);
         let keeps_extras = is_wanted && self.is_active;
         for file in std::fs::read_dir(RUNTIME_UNIT_DIR)? {
             let name = file?.file_name().to_string_lossy().into_owned();
+            let is_extra_unit = name.starts_with(&prefix) && name.ends_with(".socket");
             let is_kept = keeps_extras && self.listens.iter().any(|listen| self.extra_unit(*listen) == name);
-            if name.starts_with(&prefix) && name.ends_with(".socket") && !is_kept {
+            if is_extra_unit && !is_kept {
                 systemctl(&["stop", &name])?;
                 std::fs::remove_file(runtime_path(&name))?;
                 has_closed = true;
@@ -173,6 +175,7 @@ impl SocketUnit {
         accepts_ipv4 != should_accept_ipv4
     }
 
+    /// Starts the main unit if it is inactive. If it is active, starts an extra unit for each of its addresses that is not open.
     fn open_missing(&self) -> io::Result<()> {
         if !self.is_active {
             return systemctl(&["start", &self.unit()]).map(drop);

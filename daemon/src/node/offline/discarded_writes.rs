@@ -89,8 +89,9 @@ fn find_fork_point(
         return Ok(None);
     }
     let fork = reported.ok_or("the cluster has no record of its recovery")?;
-    // After a take-over of its own, this node has a later epoch.
-    if before.epoch == fork.ended_epoch || recovery_count(before.epoch) > recovery_count(fork.ended_epoch) {
+    let missed_only_last_recovery = before.epoch == fork.ended_epoch;
+    let has_taken_over_itself = recovery_count(before.epoch) > recovery_count(fork.ended_epoch);
+    if missed_only_last_recovery || has_taken_over_itself {
         return Ok(Some(fork));
     }
     Err("the cluster was recovered more than once without it")
@@ -101,7 +102,8 @@ fn is_after_fork_point(id: LogId, fork: LastRetainedEntry) -> bool {
     id.index > fork.index || id.committed_leader_id().term > fork.term
 }
 
-/// Writes the file, and returns the number of its lines. An empty file is removed.
+/// Writes the list to a temporary file, and returns the number of its lines. Only a complete list with at least one line is renamed to
+/// `path`; any other is removed.
 fn write_list(config: &Config, indexes: Range<u64>, fork: LastRetainedEntry, path: &Path) -> io::Result<u64> {
     let runtime = network_runtime().map_err(|error| io::Error::other(error.message))?;
     let storage = open_storage(config).map_err(io::Error::other)?;
@@ -116,6 +118,7 @@ fn write_list(config: &Config, indexes: Range<u64>, fork: LastRetainedEntry, pat
     written
 }
 
+/// Writes one line for each client write after `fork`, reading the log at `indexes` in batches. Returns the number of lines.
 fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: LastRetainedEntry, path: &Path) -> io::Result<u64> {
     let mut file = BufWriter::new(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?);
     let mut count = 0;

@@ -90,7 +90,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     Ok(RejoinResponse { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
 }
 
-/// Requests admission, and refuses another cluster than `required_cluster`, if that is given.
+/// Requests admission. With `required_cluster`, it refuses any other cluster, and checks that both before and after the request.
 fn request_admission_to(
     required_cluster: Option<[u8; 16]>,
     config: &Config,
@@ -100,7 +100,7 @@ fn request_admission_to(
     let Some(cluster_id) = required_cluster else { return request_admission(config, me, token) };
     ensure_same_cluster(cluster_id, &fetch_contact_cluster_ids(token, me.peer_listen)?)?;
     let membership = request_admission(config, me, token)?;
-    // Discovery may have found a host that the token does not name.
+    // Discovery may have found a host of another cluster. That cluster has now admitted this node, so the operator has to remove it there.
     if let Err(CommandError { exit_code, message }) = ensure_same_cluster(cluster_id, &[membership.identity.cluster_id])
     {
         let name = &config.node.name;
@@ -118,8 +118,8 @@ fn prepare_next_start(dir: &Path, token: &Token) -> Result<(), DurableError> {
     storage::clear_recovery_exclusion(dir)
 }
 
-/// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
-/// token would not decide it, because a cluster may have replaced its CA while this node was away.
+/// Returns the cluster ids in the certificates of the hosts that the token names. Asking them neither uses the token nor adds a member.
+/// The CA in the token cannot identify the cluster, because a cluster may have replaced its CA while this node was away.
 fn fetch_contact_cluster_ids(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
     let others = token.contacts().iter().filter(|contact| !is_own_address(contact, listen));
     let requests = others.map(|contact| peer::fetch_server_identity(contact, HANDSHAKE_TIMEOUT));
@@ -134,7 +134,7 @@ fn fetch_contact_cluster_ids(token: &Token, listen: SocketAddr) -> CommandResult
     Ok(cluster_ids)
 }
 
-/// Refuses a token that leads only to other clusters than that of this node.
+/// Refuses a token that leads only to other clusters than that of this node. An empty `found` proves nothing, and is accepted.
 fn ensure_same_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
     if found.contains(&own) {
         return Ok(());

@@ -114,7 +114,7 @@ fn require_certificate(transport: Transport, data_dir: &Path) -> Result<Transpor
     Ok(transport)
 }
 
-/// Fails if this node cannot ask, because that says nothing about the members.
+/// Probes all members at once. Fails if there are members but no `pool`, because they may be running although this node cannot ask them.
 async fn ask(members: Vec<ArchivedMember>, pool: Result<Pool, TransportError>) -> CommandResult<Vec<SurveyedMember>> {
     if members.is_empty() {
         return Ok(Vec::new());
@@ -149,9 +149,10 @@ fn as_member(ExcludedMember { name, peer_address, .. }: ExcludedMember) -> Archi
     ArchivedMember { id: 0, name, rpc: peer_address, voter: false }
 }
 
+/// Returns whether this host has a sealing key: as a systemd credential, in the configured file, or else in the data directory.
 fn has_sealing_key(config: &Config) -> CommandResult<bool> {
     let file = config.cluster.sealing_key_file.as_deref();
-    // The credentials of a service exist only while it runs.
+    // The credentials of a service exist only while it runs, so a configured one is assumed to exist.
     let is_credential = file.is_some_and(|file| file.starts_with("/run/credentials"));
     if is_credential || SEALING_CREDENTIAL_PATHS.iter().any(|path| Path::new(path).exists()) {
         return Ok(true);

@@ -142,7 +142,8 @@ fn credential_drop_ins(services: &[(String, String)], systemd: u32) -> Vec<(Stri
     services.iter().filter_map(|(unit, text)| credential_drop_in(unit, text)).collect()
 }
 
-/// Returns the path and the text of the drop-in; `None`: the unit has no optional credential.
+/// Returns the path and the text of a drop-in that loads the unit's optional credentials with `ImportCredential=`; `None`: it has none.
+/// A credential is optional if its `LoadCredential=` line has no path.
 fn credential_drop_in(unit: &str, unit_text: &str) -> Option<(String, String)> {
     let credentials = unit_text.lines().filter_map(|line| line.strip_prefix("LoadCredential="));
     let (with_path, optional): (Vec<&str>, Vec<&str>) = credentials.partition(|value| value.contains(':'));
@@ -184,12 +185,13 @@ fn service_text(config: &Config, credentials: &str) -> String {
     }
     let mut mounts = String::new();
     for dir in [data_dir, state_dir].into_iter().filter(|dir| !dir.starts_with(DEFAULT_DATA_DIR)) {
-        // Otherwise a missing directory would also fail the command that creates it.
+        // With `-`, systemd ignores a missing state directory. Without it, even the command that creates the directory would fail.
         let if_exists = if dir == state_dir { "-" } else { "" };
         writeln!(service, "ReadWritePaths={if_exists}{}", quote_path(dir)).expect("a String takes everything");
         writeln!(mounts, "RequiresMountsFor={}", quote_path(dir)).expect("a String takes everything");
     }
-    if !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR) {
+    let is_state_dir_separate = !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR);
+    if is_state_dir_separate {
         let [state_dir, data_dir] = [state_dir, data_dir].map(|dir| quote_path(dir).replace('$', "$$"));
         service.push_str(&format!("ExecStartPre=-+/usr/libexec/konsul/create-state-dir {state_dir} {data_dir}\n"));
     }

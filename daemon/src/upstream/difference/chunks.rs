@@ -138,12 +138,14 @@ impl ChunkPool {
     }
 }
 
-/// Returns the position of the first boundary, which depends only on the bytes before it.
+/// Returns the position of the first boundary, which depends only on the bytes before it. A boundary is where the rolling hash of the last
+/// [`CHUNK_BYTES_MIN`] bytes is at least [`BOUNDARY_HASH_MIN`]. Without one, the chunk is as long as possible.
 fn first_chunk_length(bytes: &[u8]) -> usize {
     let length_max = bytes.len().min(CHUNK_BYTES_MAX);
     let mut hash = 0u64;
     let mut length = 0;
     while length < length_max && (length < CHUNK_BYTES_MIN || hash < BOUNDARY_HASH_MIN) {
+        // One byte enters the window. Once the window is full, its oldest byte leaves.
         let oldest = if length < CHUNK_BYTES_MIN { 0 } else { u64::from(bytes[length - CHUNK_BYTES_MIN]) };
         let change = u64::from(bytes[length]).wrapping_sub(oldest.wrapping_mul(OLDEST_BYTE_FACTOR));
         hash = hash.wrapping_add(change).wrapping_mul(HASH_BASE);

@@ -173,6 +173,7 @@ impl Difference {
     pub(super) fn apply(&self, pool: &ChunkPool) -> Result<ChunkedBody, DifferenceError> {
         let known = chunks_of(self.base.as_deref());
         let new_length = self.steps.iter().map(|step| if let Step::New(length) = step { *length } else { 0 }).sum();
+        // The frame contains all new chunks in a row, compressed against the chunks of the base that they replace.
         let new_bytes = decompress(&self.frame, &replaced_bytes(known, &self.steps), new_length)
             .map_err(|code| DifferenceError::Decompress { why: zstd_safe::get_error_name(code) })?;
         let mut new_bytes = Reader::new(&new_bytes);

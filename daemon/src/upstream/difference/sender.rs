@@ -123,6 +123,8 @@ impl History {
         self.newest.iter().chain(former).find(|body| body.digest == *digest).cloned()
     }
 
+    /// Makes `body` the newest one. If the previous one differs, it becomes a former body, and the oldest ones beyond the limit are
+    /// dropped.
     fn push(&mut self, body: Arc<ChunkedBody>, budget: Budget) {
         let previous = self.newest.replace(Arc::clone(&body));
         let Some(previous) = previous.filter(|previous| previous.digest != body.digest) else { return };

@@ -152,6 +152,7 @@ pub(super) fn delete_expired_tokens(w: &mut Writes<'_>, index: Index, now_ms: u6
     Ok(Outcome::Written(deleted > 0))
 }
 
+/// Deletes up to `max` tokens for which `is_due` holds, with their secrets. Returns their number.
 fn delete_tokens(w: &mut Writes<'_>, max: usize, is_due: impl Fn(&AclToken<'_>) -> bool) -> Result<usize, StateError> {
     let mut due = Vec::new();
     for record in w.tables.at(ACL_TOKENS).scan_prefix(&w.txn, &[])? {

@@ -60,14 +60,17 @@ impl Permissions {
     pub fn intersection(&self, other: &Permissions) -> Permissions {
         let needs_list_level = self.needs_list_level || other.needs_list_level;
         let mut result = Permissions { rules: BTreeMap::new(), needs_list_level };
-        for (resource, own) in &self.rules {
-            let Some(others) = other.rules.get(resource) else { continue };
-            // A side that does not need the level `list` lists whatever it reads.
-            let level = |side: &Permissions, level: Option<Level>| match level.unwrap_or(Level::Deny) {
+        for (resource, own_rules) in &self.rules {
+            let Some(other_rules) = other.rules.get(resource) else { continue };
+            // A side that does not need the level `list` may list all keys that it reads.
+            // If the result needs that level, `read` on such a side therefore counts as `list`.
+            let effective_level = |side: &Permissions, level: Option<Level>| match level.unwrap_or(Level::Deny) {
                 Level::Read if *resource == Resource::Key && needs_list_level && !side.needs_list_level => Level::List,
                 level => level,
             };
-            let names = own.combine(others, |own, others| level(self, own).lower(level(other, others)));
+            let names = own_rules.combine(other_rules, |own_level, other_level| {
+                effective_level(self, own_level).lower(effective_level(other, other_level))
+            });
             if names != NameRules::default() {
                 result.rules.insert(*resource, names);
             }
@@ -149,6 +152,7 @@ impl NameRules {
 
     /// Returns the level of the longest prefix rule that matches `name`. It examines only a few rules, however many there are.
     fn longest_prefix_level(&self, name: &[u8]) -> Option<Level> {
+        // Looks at the last rule that sorts at or before `candidate`, and shortens `candidate` until that rule is a prefix of `name`.
         let mut candidate = name;
         loop {
             let before: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(candidate));

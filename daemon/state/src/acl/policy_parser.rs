@@ -90,15 +90,16 @@ impl Parser<'_> {
         }
     }
 
-    fn fields(&mut self, is_closed: bool, depth: usize) -> Result<Vec<Field>, String> {
+    /// Parses fields up to the closing brace if `is_in_braces`, and else up to the end of the text.
+    fn fields(&mut self, is_in_braces: bool, depth: usize) -> Result<Vec<Field>, String> {
         let mut members = Vec::new();
         loop {
             self.skip_trivia()?;
-            if is_closed && self.eat(b'}') {
+            if is_in_braces && self.eat(b'}') {
                 return Ok(members);
             }
             if self.peek().is_none() {
-                return if is_closed { Err(self.error("a block is not closed: } is missing")) } else { Ok(members) };
+                return if is_in_braces { Err(self.error("a block is not closed: } is missing")) } else { Ok(members) };
             }
             members.push(self.field(depth)?);
         }
@@ -118,6 +119,7 @@ impl Parser<'_> {
         } else if self.eat(b'{') {
             Value::Object(self.fields(true, depth + 1)?)
         } else {
+            // A label follows. It is parsed as the name of the only field of an object.
             Value::Object(vec![self.field(depth + 1)?])
         };
         Ok(Field { name, value, line })
@@ -162,6 +164,7 @@ impl Parser<'_> {
         Ok(name)
     }
 
+    /// Parses a quoted string. The next byte must be its opening quote.
     fn string(&mut self) -> Result<String, String> {
         self.offset += 1;
         let mut text = String::new();
@@ -181,6 +184,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses what follows a backslash.
     fn escape_sequence(&mut self) -> Result<char, String> {
         let rest = self.rest();
         let (character, length) = match rest.as_bytes().first() {

@@ -193,6 +193,7 @@ fn parse_named_rules(
     }
 }
 
+/// Returns the level in a block such as `{ policy = "read" }`. `value` is the block; `rule` supplies the name and the line for errors.
 fn level_of_block(resource: Resource, rule: &Field, value: &Value) -> Result<Level, String> {
     let fields = match value {
         Value::Object(fields) => fields,

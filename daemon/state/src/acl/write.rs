@@ -204,7 +204,7 @@ fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Resul
     let outcome =
         put_policy_or_role(w, index, (RowLimit::Policies, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)?;
     if replaces_built_in && outcome == Outcome::Written(true) {
-        // The row may be new, but tokens already have this policy.
+        // This may revoke permissions even if the row is new, because tokens already have the built-in policy with this id.
         record_acl_change(w, index, true);
     }
     Ok(outcome)
@@ -240,11 +240,11 @@ fn put_policy_or_role(
 }
 
 /// Returns the other names that refer to this id: the name before a renaming.
-fn former_names(w: &Writes<'_>, by_name: TableId, id: [u8; 16], but: &str) -> Result<Vec<Vec<u8>>, StateError> {
+fn former_names(w: &Writes<'_>, by_name: TableId, id: [u8; 16], current: &str) -> Result<Vec<Vec<u8>>, StateError> {
     let mut names = Vec::new();
     for record in w.tables.at(by_name).scan_prefix(&w.txn, &[])? {
         let (name, known) = record?;
-        if known == id && name != but.as_bytes() {
+        if known == id && name != current.as_bytes() {
             names.push(name.to_vec());
         }
     }

@@ -60,7 +60,7 @@ impl HostRows {
 
     /// Returns a part of complete rows: the same one as [`View::host_rows_subset`].
     pub fn subset(&self, services: &[&str], checks: &[&str]) -> Result<HostRows, DecodeError> {
-        let names = |ids: &[&str], id: &str| ids.iter().any(|named| named.eq_ignore_ascii_case(id));
+        let contains = |ids: &[&str], id: &str| ids.iter().any(|named| named.eq_ignore_ascii_case(id));
         let mut part = HostRows { node: self.node.clone(), ..HostRows::default() };
         for id in services {
             for row in &self.services {
@@ -71,7 +71,7 @@ impl HostRows {
         }
         for row in &self.checks {
             let check = row.check()?.value;
-            if names(services, check.service_id) || names(checks, check.id) {
+            if contains(services, check.service_id) || contains(checks, check.id) {
                 part.checks.push(row.clone());
             }
         }
@@ -130,22 +130,24 @@ impl View {
     pub fn host_rows_subset(&self, name: &str, services: &[&str], checks: &[&str]) -> Result<HostRows, StateError> {
         let get = |table: TableId, key: &[u8]| self.store.tables.at(table).get(&self.txn, key);
         let of_host = rows::prefix(&[name]);
-        let mut keys: Vec<Vec<u8>> = checks.iter().map(|id| rows::key(&[name, id])).collect();
-        let mut found = Vec::new();
+        let mut check_keys: Vec<Vec<u8>> = checks.iter().map(|id| rows::key(&[name, id])).collect();
+        let mut service_rows = Vec::new();
         for id in services {
-            found.extend(get(SERVICES, &rows::key(&[name, id]))?.map(|record| StoredRow(record.to_vec())));
+            service_rows.extend(get(SERVICES, &rows::key(&[name, id]))?.map(|record| StoredRow(record.to_vec())));
             let prefix = rows::prefix(&[name, id]);
             for record in self.store.tables.at(CHECKS_BY_SERVICE).scan_prefix(&self.txn, &prefix)? {
-                keys.push([&of_host, &record?.0[prefix.len()..]].concat());
+                // The rest of this key is the id of the check.
+                check_keys.push([&of_host, &record?.0[prefix.len()..]].concat());
             }
         }
-        let mut checks = BTreeMap::new();
-        for key in keys {
+        // The map sorts the checks, and removes those that were selected twice.
+        let mut check_rows = BTreeMap::new();
+        for key in check_keys {
             if let Some(record) = get(CHECKS, &key)? {
-                checks.insert(key, StoredRow(record.to_vec()));
+                check_rows.insert(key, StoredRow(record.to_vec()));
             }
         }
         let node = get(NODES, &rows::key(&[name]))?.map(|record| StoredRow(record.to_vec()));
-        Ok(HostRows { node, services: found, checks: checks.into_values().collect() })
+        Ok(HostRows { node, services: service_rows, checks: check_rows.into_values().collect() })
     }
 }

@@ -63,12 +63,13 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
 }
 
 /// Checks the name and the id of a host. If the host was renamed, the row with its old name is deleted. A host cannot take the name of
-/// another host that is alive.
+/// another host that is alive: the inner error is the reason for that refusal.
 fn reconcile_name_and_id(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
     let known = rows::get::<Node<'_>>(&w.tables, &w.txn, NODES, &rows::key(&[node.name]))?;
     if node.id.is_empty() || known.as_ref().is_some_and(|known| known.value.id.eq_ignore_ascii_case(node.id)) {
         return Ok(Ok(()));
     }
+    // A host with another id may have this name.
     if let Some(Row { value: known, .. }) = known.filter(|known| !known.value.id.is_empty()) {
         let serf = rows::get::<Check<'_>>(&w.tables, &w.txn, CHECKS, &rows::key(&[known.name, SERF_HEALTH]))?;
         if serf.is_some_and(|serf| serf.value.status != CheckStatus::Critical) {
@@ -76,6 +77,7 @@ fn reconcile_name_and_id(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> R
             return Ok(Err(why));
         }
     }
+    // If this id is registered under another name, the host was renamed.
     if let Some(old) = w.tables.at(NODES_BY_ID).get(&w.txn, &rows::key(&[node.id]))? {
         let invalid = |_| NODES_BY_ID.damaged(DecodeError::Invalid { what: "node name" });
         let old = std::str::from_utf8(old).map_err(invalid)?.to_owned();

@@ -59,8 +59,9 @@ impl CreateJoinToken<'_> {
         if !id.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7')) {
             return Some(format!("a token id is 8 characters of a-z and 2-7, not {}", id_text(id)));
         }
-        let is_for_any = *role == JoinRole::Agent && *uses_max == JOIN_TOKEN_USES_UNLIMITED;
-        if !is_for_any && !(1..=JOIN_TOKEN_USES_MAX).contains(uses_max) {
+        let is_unlimited_for_agents = *role == JoinRole::Agent && *uses_max == JOIN_TOKEN_USES_UNLIMITED;
+        let has_valid_uses = is_unlimited_for_agents || (1..=JOIN_TOKEN_USES_MAX).contains(uses_max);
+        if !has_valid_uses {
             return Some(format!("a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes, not {uses_max}"));
         }
         (expires_ms <= created_ms).then(|| "a token must expire after it is made".to_owned())

@@ -50,6 +50,7 @@ impl Proposal for KvBatch<'_> {
 }
 
 impl<'a> LogCommand<'a> for KvBatch<'a> {
+    /// Applies each write whose condition holds. An atomic batch is simulated first, and writes nothing if any condition fails.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         if let Some(why) = self.ops.iter().find_map(invalid_write_reason) {
             return Ok(Outcome::Refused(why));
@@ -62,8 +63,8 @@ impl<'a> LogCommand<'a> for KvBatch<'a> {
                 return Ok(Outcome::Batch { applied: false, results });
             }
         }
-        let held = |op| Ok(write(w, index, op)? != WriteEffect::ConditionFailed);
-        let results = self.ops.iter().map(held).collect::<Result<Vec<_>, StateError>>()?;
+        let try_write = |op| Ok(write(w, index, op)? != WriteEffect::ConditionFailed);
+        let results = self.ops.iter().map(try_write).collect::<Result<Vec<_>, StateError>>()?;
         Ok(Outcome::Batch { applied: true, results })
     }
 }

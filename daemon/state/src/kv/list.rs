@@ -106,7 +106,7 @@ impl View {
         Ok(self.index_with_tombstones(prefix, newest, limit)?.map(|index| KeyList { keys, index }))
     }
 
-    /// Returns the index of a list whose newest entry is already known.
+    /// Returns the index of a list, given the index of its `newest` entry; `None`: its tombstones exceed the limit.
     fn index_with_tombstones(
         &self,
         prefix: &[u8],
@@ -115,6 +115,7 @@ impl View {
     ) -> Result<Option<Index>, StateError> {
         let tables = &self.store.tables;
         let txn = &self.txn;
+        // The list of all keys has the index of the table, so it needs no tombstones.
         if !prefix.is_empty() {
             for deletion in tombstone::list_under_prefix(tables, txn, prefix, None)? {
                 let (_, index) = deletion?;

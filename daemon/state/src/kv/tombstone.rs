@@ -91,13 +91,18 @@ pub(crate) fn reap(w: &mut Writes<'_>) -> Result<(), StateError> {
 /// Stores the index of a reaped tombstone at the longest prefix that its key shares with an entry.
 fn fold(w: &mut Writes<'_>, key: &[u8], index: u64) -> Result<(), StateError> {
     let entries = w.tables.at(KV);
+    // Keys are sorted, so one of the two neighbours shares the longest prefix.
     let before = entries.backwards_from(&w.txn, Bound::Excluded(key))?.next().transpose()?;
     let after = entries.scan_prefix_from(&w.txn, &[], Bound::Included(key))?.next().transpose()?;
     let shared_len = before.into_iter().chain(after).map(|(entry, _)| common_prefix_len(entry, key)).max().unwrap_or(0);
     remove_folded_prefixes(w, key, shared_len, index)?;
     let prefix = &key[..shared_len];
-    // The list of all keys has the index of the table.
-    if !prefix.is_empty() && w.tables.at(TOMBSTONES).get(&w.txn, prefix)?.map(decode).transpose()? < Some(index) {
+    // The empty prefix needs no tombstone, because the list of all keys has the index of the table.
+    if prefix.is_empty() {
+        return Ok(());
+    }
+    let stored_index = w.tables.at(TOMBSTONES).get(&w.txn, prefix)?.map(decode).transpose()?;
+    if stored_index.is_none_or(|stored| stored < index) {
         w.put(TOMBSTONES, prefix, &[&index.to_be_bytes()])?;
     }
     Ok(())
@@ -107,6 +112,7 @@ fn fold(w: &mut Writes<'_>, key: &[u8], index: u64) -> Result<(), StateError> {
 /// without the reaped tombstone they would lower the index of their lists.
 fn remove_folded_prefixes(w: &mut Writes<'_>, key: &[u8], shared_len: usize, index_max: u64) -> Result<(), StateError> {
     let mut rest = key;
+    // `rest` goes from the longest prefix to the shortest.
     // Each step skips all prefixes that lie between two tombstones, so a long key needs few lookups.
     while rest.len() > shared_len {
         let previous = w.tables.at(TOMBSTONES).backwards_from(&w.txn, Bound::Included(rest))?.next().transpose()?;

@@ -38,6 +38,8 @@ fn raise_lock_indexes(w: &mut Writes<'_>) -> Result<(), StateError> {
     raise_lock_indexes_from(w, LOCK_INDEXES, lock::decode_lock_index)
 }
 
+/// Raises the lock index of each staged key to the one that `table` has for that key. Reads in chunks, because a scan cannot stay open
+/// during writes.
 fn raise_lock_indexes_from(
     w: &mut Writes<'_>,
     table: TableId,

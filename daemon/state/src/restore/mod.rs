@@ -257,6 +257,9 @@ impl<'a> LogCommand<'a> for Restore<'a> {
     }
 }
 
+/// Ends any unfinished restore, and starts staging once the staging table is empty. The outcome is the number of old keys that are left
+/// there: unless it is 0, staging has not started and the command has to be repeated.
+///
 /// The cluster version at this step decides how the whole restore works, because the upgrade may be finalized in the middle of it.
 fn begin(w: &mut Writes<'_>, index: Index, id: &[u8; 16]) -> Result<Outcome, StateError> {
     end_staging(w)?;

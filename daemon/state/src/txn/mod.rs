@@ -105,10 +105,12 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
     }
 }
 
-/// Returns the results, or a refusal if they are too large for the caller.
+/// Returns the results, or a refusal if they are too large for the caller. Also deducts their size from `w.result_bytes_max`, which was
+/// `bytes_max` before.
 fn size_limited_outcome(w: &mut Writes<'_>, bytes_max: usize, results: ResultCollector) -> Outcome {
-    let left = bytes_max - (bytes_max.min(TXN_RESULT_BYTES_MAX) - results.bytes_left);
-    w.result_bytes_max = Some(left);
+    let granted_bytes = bytes_max.min(TXN_RESULT_BYTES_MAX);
+    let used_bytes = granted_bytes - results.bytes_left;
+    w.result_bytes_max = Some(bytes_max - used_bytes);
     match results.finish() {
         Some(results) => Outcome::Txn(Ok(results)),
         None => Outcome::Refused(
@@ -119,7 +121,7 @@ fn size_limited_outcome(w: &mut Writes<'_>, bytes_max: usize, results: ResultCol
     }
 }
 
-/// Applies an operation if it writes. Its condition has been checked.
+/// Applies an operation if it writes. Its condition has been checked. If it stores a key, adds that to `to`, without the value.
 fn apply_write(
     w: &mut Writes<'_>,
     index: Index,

@@ -107,7 +107,8 @@ fn continued_change<'t>(
     Ok((!begins_series).then_some(stamp))
 }
 
-/// Returns what the deletion of a key ends.
+/// Returns what the history records of a key that is deleted: that the same author has just created it, or else its value if the limits
+/// allow that.
 pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<PreviousKeyState, StateError> {
     if !w.history.is_on {
         return Ok(PreviousKeyState::NotRecorded);
@@ -244,7 +245,8 @@ fn available_budget_units(w: &Writes<'_>) -> u64 {
     w.history.budget.available_units(w.times.cluster_ms, w.history.keep_old_values)
 }
 
-/// Returns the stamp of a value if the same author wrote it less than a minute ago.
+/// Returns the stamp of a value if the same author wrote it less than a minute ago, so that both changes may count as one. Returns `None`
+/// if the command requires the old value to be kept.
 fn recent_same_author_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<WriteStamp<'t>>, StateError> {
     if w.history.keep_old_values == KeepHistory::Required {
         return Ok(None);
@@ -295,6 +297,7 @@ pub(crate) fn remove_expired(w: &mut Writes<'_>) -> Result<(), StateError> {
         if w.history.budget.used_bytes == 0 {
             break;
         }
+        // The time of the oldest change is cached, so that most log entries need no lookup.
         let oldest_ms = match w.history.oldest_change_ms {
             Some(oldest_ms) => oldest_ms,
             None => match w.tables.at(KV_CHANGES).first(&w.txn)? {
@@ -305,7 +308,12 @@ pub(crate) fn remove_expired(w: &mut Writes<'_>) -> Result<(), StateError> {
             },
         };
         w.history.oldest_change_ms = Some(oldest_ms);
-        if w.times.cluster_ms.saturating_sub(oldest_ms) < RETENTION_MS || !remove_oldest(w)? {
+        let is_expired = w.times.cluster_ms.saturating_sub(oldest_ms) >= RETENTION_MS;
+        if !is_expired {
+            break;
+        }
+        let was_removed = remove_oldest(w)?;
+        if !was_removed {
             break;
         }
     }
@@ -321,7 +329,7 @@ fn remove_oldest(w: &mut Writes<'_>) -> Result<bool, StateError> {
     Ok(true)
 }
 
-/// Removes a change.
+/// Removes the row of a change, and its index from the list of its key. Returns its space to the budget.
 fn remove_change(w: &mut Writes<'_>, index: u64, key: &[u8]) -> Result<(), StateError> {
     let row = row_key(index, key);
     let length = w.tables.at(KV_CHANGES).get(&w.txn, &row)?.map(<[u8]>::len);

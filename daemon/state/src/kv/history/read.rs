@@ -84,6 +84,7 @@ pub(super) fn decode_change_row(row: &[u8]) -> Result<ChangeRow<'_>, DecodeError
     let mut from = Reader::new(row);
     from.expect_version("version of a kept change", ROW_VERSION)?;
     let kind = ChangeKind::from_tag(from.u8("kind of change")?)?;
+    // `WriteStamp::decode` needs the stamp with its length prefix. So the reader only skips the stamp, to find where it ends.
     let stamp_and_old = from.rest();
     from.bytes("stamp")?;
     let old_record = from.rest();
@@ -157,10 +158,11 @@ impl View {
         }
         let Some(current) = self.kv_write_info(key)? else { return Ok(changes) };
         if let Some(newest) = changes.first_mut().filter(|newest| newest.write_info.index == current.index) {
-            // The same author may have written the value again since.
+            // The entry has the latest time, because later writes by the same author continue a kept change without updating its row.
             newest.write_info = current;
             return Ok(changes);
         }
+        // No kept change describes the current value, so one is derived from the entry.
         let is_new = self.kv_get(key)?.0.is_some_and(|entry| entry.create_index == current.index);
         let kind = if is_new { ChangeKind::Created } else { ChangeKind::Changed };
         changes.insert(0, KeyChange { key, kind, write_info: current, old: None });
