@@ -112,14 +112,17 @@ impl LogFilter {
     /// Returns the filter with limits for openraft, which logs its own steps at `info` and failed attempts at `warn`. konsuld
     /// itself logs the events that are relevant for operators.
     fn targets(&self) -> Targets {
-        // Operators know the parts of this crate as parts of konsuld. A directive with the name of this crate comes later, and wins.
-        let parts = self.text.split(',').map(str::trim).filter(|directive| directive.starts_with("konsuld"));
-        let parts = parts.map(|directive| directive.replacen("konsuld", env!("CARGO_CRATE_NAME"), 1) + ",");
-        let moved =
-            self.text.split(',').map(str::trim).flat_map(moved_module_directives).map(|directive| directive + ",");
-        let text = parts.chain(moved).collect::<String>() + &self.text;
+        let directives = || self.text.split(',').map(str::trim);
+        // Operators know the parts of this crate as parts of konsuld, so each directive for konsuld is copied for this crate. The
+        // operator's own directives come last, and win.
+        let for_this_crate = directives()
+            .filter(|directive| directive.starts_with("konsuld"))
+            .map(|directive| directive.replacen("konsuld", env!("CARGO_CRATE_NAME"), 1));
+        let for_moved_modules = directives().flat_map(moved_module_directives);
+        let derived: String = for_this_crate.chain(for_moved_modules).map(|directive| directive + ",").collect();
+        let text = derived + &self.text;
         let targets: Targets = text.parse().expect("was parsed when the filter was made");
-        let everything_at_info = self.text.split(',').any(|directive| directive.trim() == "info");
+        let everything_at_info = directives().any(|directive| directive == "info");
         if everything_at_info && !self.text.contains("openraft") {
             return targets.with_target("openraft", LevelFilter::ERROR);
         }
@@ -188,8 +191,10 @@ pub fn flush() {
 
 fn output_layer(config: &LogConfig) -> Result<Box<dyn Layer<Registry> + Send + Sync>, TelemetryError> {
     let terminal = io::stderr().is_terminal();
-    let found = config.format == LogFormat::Auto && !terminal && journal::is_stderr_the_journal(io::stderr());
-    if config.format != LogFormat::Journal && !found {
+    let is_journal_detected =
+        config.format == LogFormat::Auto && !terminal && journal::is_stderr_the_journal(io::stderr());
+    let uses_journal = config.format == LogFormat::Journal || is_journal_detected;
+    if !uses_journal {
         return Ok(stream_layer(config.format, terminal, io::stderr));
     }
     match JournalLayer::open(&config.node) {
@@ -198,7 +203,7 @@ fn output_layer(config: &LogConfig) -> Result<Box<dyn Layer<Registry> + Send + S
             Ok(journal.boxed())
         }
         // The journal was only detected and not configured, so stderr is used instead.
-        Err(_) if found => Ok(stream_layer(config.format, terminal, io::stderr)),
+        Err(_) if is_journal_detected => Ok(stream_layer(config.format, terminal, io::stderr)),
         Err(source) => Err(TelemetryError::ConnectToJournal { source }),
     }
 }

@@ -148,7 +148,7 @@ impl AclGuard {
         if !permissions.watched {
             return AclGuard::from_agent_permissions(permissions);
         }
-        // In watch mode `open` is set only for older hosts.
+        // In watch mode the server sets `open` only for older hosts. This host ignores it, so that it notices missing permissions.
         let enforced = AgentEnforcedPermissions { open: false, ..permissions.clone() };
         let mut guard = AclGuard::from_agent_permissions(&enforced);
         if let Some(enforcement) = &mut guard.0 {
@@ -164,7 +164,7 @@ impl AclGuard {
             return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
         AgentEnforcedPermissions {
-            // Hosts of version 0.2.0 would refuse the requests otherwise.
+            // Hosts of version 0.2.0 do not know `watched`. Without `open`, they would refuse requests in watch mode.
             open: watch_mode.is_some(),
             watched: watch_mode.is_some(),
             accessor: Uuid::from_bytes(token.accessor).to_string(),
@@ -248,8 +248,8 @@ impl AclGuard {
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
-    /// Checks whether the client may list the keys with this prefix. If a link shares none of them, as a new one does, its watchers would
-    /// take an empty list for a deletion.
+    /// Checks whether the client may list the keys with this prefix. A link that shares none of these keys, such as a new link, causes a
+    /// refusal, because watchers would take an empty list for a deletion.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {
         if let Some(Enforcement { link_policy: Some(policy), .. }) = &self.0
             && !policy.permissions.may_read_any_under(Resource::Key, prefix)
@@ -355,8 +355,8 @@ impl AclGuard {
         is_shown
     }
 
-    /// Returns whether the client may see this element of a list of the keys under `prefix`. One that was cut after the separator stands
-    /// for all keys under it, and is shown if the client may read any of them.
+    /// Returns whether the client may see this element of a list of the keys under `prefix`. An element that was cut after the separator
+    /// stands for all keys under it. It is shown if the client may read any of those keys.
     pub fn may_see_listed_key(&self, key: &[u8], prefix: &[u8], separator: &[u8]) -> bool {
         let is_cut = !separator.is_empty() && key.get(prefix.len()..).is_some_and(|rest| rest.ends_with(separator));
         if is_cut

@@ -240,6 +240,8 @@ impl AclResolver {
         Ok(self.cached_token(key, view)?.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms))
     }
 
+    /// Returns the token from the cache, or resolves it in this view and caches it. The cache holds tokens of one ACL index only, and is
+    /// emptied when the view is newer or the cache is full.
     fn cached_token(&self, key: CacheKey, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
         let index = view.acl_index()?;
         {

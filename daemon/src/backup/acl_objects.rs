@@ -83,7 +83,7 @@ fn compare_with_cluster<'a>(
     Ok(objects)
 }
 
-/// Returns the policies and roles of a token or role that exist only in the archive.
+/// Returns the names of the roles and policies that this token or role refers to, and that exist only in the archive.
 fn missing_links(write: &AclWrite<'_>, archive: &View, here: &View) -> Result<Vec<String>, StateError> {
     let mut policies = Vec::new();
     let mut missing = Vec::new();

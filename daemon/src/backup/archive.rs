@@ -339,7 +339,8 @@ impl Archive {
     }
 }
 
-/// Reads the times at which the last command was accepted. They are in the first table of the content.
+/// Reads the times at which the last command was accepted. They are in the first table of the content. Returns the default if that table
+/// ends without them.
 fn read_last_command_times(mut file: &File, content_at: u64) -> io::Result<CommandTimes> {
     file.seek(SeekFrom::Start(content_at))?;
     let content = zstd::Decoder::new(file)?.single_frame();
@@ -350,7 +351,8 @@ fn read_last_command_times(mut file: &File, content_at: u64) -> io::Result<Comma
         if let Some(times) = record.last_command_times() {
             return Ok(times);
         }
-        if *first_table.get_or_insert(record.table) != record.table {
+        let table_with_times = *first_table.get_or_insert(record.table);
+        if record.table != table_with_times {
             return Ok(CommandTimes::default());
         }
     }

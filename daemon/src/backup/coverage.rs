@@ -150,7 +150,10 @@ impl SettingsRestore {
         for Exclusion { path, is_tree } in &self.exclusions {
             let exclude = ForgetHistory { path, is_tree: *is_tree, keeps_future_history: Some(false) };
             // One command removes only a limited number of old values.
-            while consensus.propose(&exclude).await.map_err(exclusion_error)?.outcome {}
+            let mut has_old_values = true;
+            while has_old_values {
+                has_old_values = consensus.propose(&exclude).await.map_err(exclusion_error)?.outcome;
+            }
         }
         let Some(config) = &self.autopilot else { return Ok(()) };
         let membership = consensus.membership();

@@ -81,6 +81,8 @@ pub async fn record_result(
 }
 
 impl JobResult {
+    /// Returns the known failures after this result. A node that fails again keeps the time of its first report. A success for the cluster
+    /// clears the failure of that node, and the failures of all leader jobs.
     fn applied_to(&self, mut failures: Vec<BackupJobFailure>) -> Vec<BackupJobFailure> {
         match self {
             Self::Failed(new) => match failures.iter_mut().find(|known| known.node_id == new.node_id) {

@@ -49,6 +49,7 @@ impl RecordedBackup {
         observed: &DestinationObservation,
         is_member: impl Fn(u64) -> bool,
     ) -> bool {
+        // A server's earlier backups stay only if they are in the same destination, and that was not reset.
         if self.node_id == saved.node_id {
             return observed.reset || !self.is_in(observed);
         }
@@ -56,6 +57,7 @@ impl RecordedBackup {
         if saved.is_own_copy && !self.is_own_copy {
             return false;
         }
+        // Another server's backup is forgotten if that server is no longer a member, or if the destination that they share was reset.
         let was_reset = observed.reset && !self.is_own_copy && self.is_in(observed);
         !is_member(self.node_id) || was_reset
     }
@@ -79,7 +81,8 @@ impl HostBackups {
         self.backups.iter().map(RecordedBackup::to_api).collect()
     }
 
-    /// `saved`: the backup that the observation names.
+    /// Forgets the backups that the observation reports as removed. Then records `saved`, the backup that the observation names, in place
+    /// of those that it supersedes.
     fn add(
         &mut self,
         observed: &DestinationObservation,

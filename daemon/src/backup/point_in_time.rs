@@ -169,18 +169,22 @@ impl RestorePointSearch {
     /// Records whether the times of this entry leave open on which side of the point in time it is.
     fn record_ambiguity(&mut self, index: u64, times: CommandTimes, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
-            if leader_clock_offset_ms(times).saturating_add(TOLERATED_CLOCK_SKEW_MS) >= self.clock_offset_ms_max {
+            // An entry after the point in time is not ambiguous. If its clock has caught up, the lagging entries before it no longer count.
+            let has_clock_caught_up =
+                leader_clock_offset_ms(times).saturating_add(TOLERATED_CLOCK_SKEW_MS) >= self.clock_offset_ms_max;
+            if has_clock_caught_up {
                 self.lagging_clock_range = None;
             }
             return;
         }
         self.clock_offset_ms_max = self.clock_offset_ms_max.max(leader_clock_offset_ms(times));
-        let latest_ms = times.cluster_ms.saturating_add(self.clock_offset_ms_max);
+        let latest_possible_ms = times.cluster_ms.saturating_add(self.clock_offset_ms_max);
+        let may_be_after_target = latest_possible_ms > wanted_ms.saturating_add(TOLERATED_CLOCK_SKEW_MS);
         let follows_later_entry = self.reached_point.later_entry_count > 0;
         let is_far_behind = times.wall_ms.saturating_add(PLAUSIBLE_CLOCK_LAG_MS_MAX) < self.reached_point.time_ms;
         if follows_later_entry && is_far_behind {
             extend_range(&mut self.lagging_clock_range, index);
-        } else if follows_later_entry || latest_ms > wanted_ms.saturating_add(TOLERATED_CLOCK_SKEW_MS) {
+        } else if follows_later_entry || may_be_after_target {
             extend_range(&mut self.ambiguous_range, index);
         }
     }

@@ -31,7 +31,8 @@ pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInst
     Ok(instances)
 }
 
-/// Returns the cluster version that the missing registrations need. A cluster without a catalog does not get them.
+/// Returns the cluster version that is needed to restore the registrations that `here` lacks. Returns 0 for a cluster without a catalog,
+/// which does not get them. `is_of_other`: whether the archive is that of another cluster.
 pub fn catalog_cluster_version_min(archive: &View, here: &View, is_of_other: bool) -> Result<u32, RestoreError> {
     let mut version = 0;
     if here.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
@@ -137,6 +138,7 @@ async fn propose_ignoring_refusal<P: Proposal>(consensus: &Consensus, proposal: 
     }
 }
 
+/// Restores the archived registrations of one host that the cluster lacks. The result also counts those that were refused.
 async fn restore_host(
     consensus: &Consensus,
     archive: &Store,
@@ -276,7 +278,8 @@ pub(super) fn absent_host_registration(host: &HostRows) -> Result<Option<Registr
     Ok(Some(Registration { checks, node: Node { id: "", ..node }, ..Registration::default() }))
 }
 
-/// Keeps the registrations of the members that a forced recovery has excluded. Their hosts count as absent until they join again.
+/// Turns the members that a forced recovery has excluded into absent hosts, by deregistering each one and registering it again. Their
+/// registrations are kept, and they count as absent until they join again.
 pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), RestoreError> {
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
     for host in lost.map_err(archive_read_error)? {

@@ -45,6 +45,7 @@ pub fn find_restore_point(
         entries.iter().map(index_and_time_of).for_each(|entry| search.examine_entry(entry));
         Ok::<_, ChainError>(true)
     })?;
+    // A break in the log is an error only if the target is the end of the log, or lies beyond the break.
     match (search.decide(present), log.take_break_reason()) {
         (Ok(_), Some(source)) if until == RestoreTarget::EndOfLog => Err(ReplayError::IncompleteLog { source }),
         (Err(point_error @ RestorePointError::AfterEndOfLog { .. }), Some(source)) => {
@@ -61,7 +62,8 @@ pub fn replay(restored: &RestoredState, log: &mut SegmentChain, reached: Restore
         for batch in entries[..wanted].chunks(COMMANDS_PER_TXN) {
             apply(restored.store(), batch)?;
         }
-        Ok::<_, ReplayError>(wanted == entries.len())
+        let needs_next_segment = wanted == entries.len();
+        Ok::<_, ReplayError>(needs_next_segment)
     })?;
     // `find_restore_point` has already read these segments without an error, so a break here is new.
     match log.take_break_reason() {
@@ -70,10 +72,12 @@ pub fn replay(restored: &RestoredState, log: &mut SegmentChain, reached: Restore
     }
 }
 
+/// Applies the commands of these entries in one transaction. Also stores the position of the last entry, and the newest membership among
+/// them.
 fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
     let Some(last) = entries.last() else { return Ok(()) };
     let mut batch = store.batch()?;
-    let mut members = None;
+    let mut encoded_membership = None;
     for entry in entries {
         if let Some(command) = command_of(entry) {
             batch.apply(Index::new(entry.log_id.index), command)?;
@@ -81,12 +85,12 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
         if let EntryPayload::Membership(membership) = &entry.payload {
             let mut out = Writer::new();
             codec::put_stored_membership(&mut out, &StoredMembership::new(Some(entry.log_id), membership.clone()));
-            members = Some(out.into_vec());
+            encoded_membership = Some(out.into_vec());
         }
     }
     let mut id = Writer::new();
     codec::put_log_id(&mut id, &last.log_id);
-    batch.set_raft_position(Index::new(last.log_id.index), &id.into_vec(), members.as_deref())?;
+    batch.set_raft_position(Index::new(last.log_id.index), &id.into_vec(), encoded_membership.as_deref())?;
     batch.commit()?;
     Ok(())
 }

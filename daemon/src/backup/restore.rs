@@ -93,9 +93,9 @@ pub struct ArchiveOrigin {
 }
 
 impl ArchiveOrigin {
-    /// Returns the index that the log must reach before this archive is restored into the cluster `ours`. For an archive of the same
-    /// cluster, its own log is beyond every index that its clients have seen. For another cluster, it is unknown how far its log continued
-    /// after the archive was made. An archive that does not name its cluster is treated as one of this cluster.
+    /// Returns the index that the log must reach before this archive is restored into the cluster `ours`. For an archive of this cluster,
+    /// or one that names no cluster, that is the archive's own index: the log is already beyond every index that its clients have seen. For
+    /// another cluster it is much higher, because its clients may have seen indexes from long after the archive was made.
     pub(super) fn required_log_index(&self, ours: [u8; 16]) -> Result<Index, RestoreError> {
         if self.index > INDEX_MAX {
             let why = format!("the archive has the index {}, which no log reaches, so it is damaged", self.index);

@@ -47,7 +47,8 @@ impl CopyMemory {
         self.total_bytes.min(DIRTY_PAGES_MAX * PAGE_BYTES + of_large_values) + MARGIN_BYTES
     }
 
-    /// Describes the members that lack this memory, or may, if there are any.
+    /// Returns a description of the needed memory and of the members that lack it, or may lack it. Returns `None` if there is no such
+    /// member.
     pub(super) async fn shortage(self, consensus: &Consensus) -> Option<String> {
         let members = consensus.status().members;
         let free = join_all(members.iter().map(|member| free_memory_of(consensus, &member.peer))).await;

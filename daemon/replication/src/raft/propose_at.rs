@@ -34,6 +34,7 @@ pub async fn propose_at_address<P: Proposal>(
     let (_, response) = pool.call_address(address, request, limit).await.map_err(|error| root_cause_text(&error))?;
     let response =
         PeerResult::<Result<Committed, NotCommitted>>::decode(&response).map_err(|error| error.to_string())?;
-    let committed = response.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;
+    let commit_result = response.map_err(|refusal| refusal.to_string())?;
+    let committed = commit_result.map_err(|not_committed| not_committed.to_string())?;
     P::convert_outcome(committed.outcome).map_err(|error| error.to_string())
 }

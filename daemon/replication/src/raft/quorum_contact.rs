@@ -35,21 +35,24 @@ impl<I: Instant> QuorumContact<I> {
         QuorumContact { lease, term: None }
     }
 
-    /// Records the newest acknowledgement of the leader of this term. Returns by how much the contact outlasts the lease.
+    /// Records the newest request that a majority has acknowledged in the term `number`; `acked` is the time at which it was sent. Returns
+    /// by how much the contact outlasts the lease.
     pub fn record_quorum_ack(&mut self, number: u64, acked: Option<I>, now: I) -> Duration {
         self.term.take_if(|term| term.number != number);
-        let contact_until = now + self.lease * CONNECT_GRACE_LEASES;
-        let term = self.term.get_or_insert(TermContact { number, acked_request_at: None, contact_until });
+        let connect_deadline = now + self.lease * CONNECT_GRACE_LEASES;
+        let new_term = TermContact { number, acked_request_at: None, contact_until: connect_deadline };
+        let term = self.term.get_or_insert(new_term);
         let Some(acked) = acked else { return Duration::ZERO };
         debug_assert!(acked <= now, "an acknowledgement counts from the time of its request, which has passed");
         let delay = now.saturating_duration_since(acked);
-        // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
         let is_new = term.acked_request_at != Some(acked);
         term.acked_request_at = Some(acked);
+        // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
         if is_new && delay < self.lease {
             term.contact_until = now + delay + self.lease;
         }
-        term.contact_until.saturating_duration_since(acked + self.lease)
+        let lease_end = acked + self.lease;
+        term.contact_until.saturating_duration_since(lease_end)
     }
 
     /// Whether the leader of the last observed term sends heartbeats at this time.

@@ -50,30 +50,32 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
     })
 }
 
-/// Verifies the newest snapshot at the start, at intervals, and after a transfer that it may have spoilt. Replaces it if it is damaged.
+/// Verifies the newest snapshot at the start, at intervals, and when a failed transfer makes it suspect. Builds a new one if it is damaged.
 pub(super) async fn verify_periodically(replica: Arc<Replica>) {
     loop {
         let began = Instant::now();
-        let is_intact = is_intact(&replica).await;
+        let is_intact = verify_newest(&replica).await;
         let pause = (began.elapsed() * WAIT_AFTER_VERIFY_FACTOR).max(WAIT_AFTER_VERIFY_MIN);
         // The state of a fenced node must not get into a snapshot.
-        if !is_intact && !replica.is_fenced() && replica.raft.trigger().snapshot().await.is_err() {
+        let needs_rebuild = !is_intact && !replica.is_fenced();
+        if needs_rebuild && replica.raft.trigger().snapshot().await.is_err() {
             return;
         }
-        let next = async {
+        let until_next_round = async {
             sleep(pause).await;
             if is_intact {
                 timeout(VERIFY_INTERVAL, replica.pool.until_snapshot_suspect()).await.unwrap_or(());
             }
         };
-        if replica.tasks.stop.run_until_cancelled(next).await.is_none() {
+        if replica.tasks.stop.run_until_cancelled(until_next_round).await.is_none() {
             return;
         }
     }
 }
 
-/// Returns `false` if the newest snapshot is damaged or gone, or if the log does not continue it.
-async fn is_intact(replica: &Replica) -> bool {
+/// Verifies the newest snapshot, and sets damaged ones aside. Returns `false` if it is damaged or gone, or if the log does not continue it.
+/// Returns `true` if the verification itself fails.
+async fn verify_newest(replica: &Replica) -> bool {
     let state = Arc::clone(replica.state());
     let metrics = replica.metrics.storage.clone();
     // An earlier process may have set a snapshot aside without replacing it.

@@ -70,6 +70,7 @@ pub fn settle_interrupted_draft(data_dir: &Path) -> Result<(), OpenError> {
     settle(data_dir).map_err(file_error("clean up after an interrupted restore in", data_dir))
 }
 
+/// Deletes an incomplete draft, and moves the files of a complete one up into the data directory.
 fn settle(data_dir: &Path) -> io::Result<()> {
     let incomplete = data_dir.join(INCOMPLETE_DIR);
     if incomplete.exists() {

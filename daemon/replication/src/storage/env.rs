@@ -153,11 +153,12 @@ pub(super) fn remove_at_memory_fault(path: CString) {
         .get_or_init(|| MEMORY_FAULT_SIGNALS.map(|signal| unsafe { sigaction(signal, &action) }.ok()));
 }
 
-/// After the return, the instruction fails again, and the earlier action ends the process.
+/// Removes the registered file, and restores the earlier signal actions. After the return, the instruction fails again, and the earlier
+/// action ends the process.
 #[expect(unsafe_code, reason = "restores the earlier handlers")]
 extern "C" fn on_memory_fault(_signal: c_int) {
     let removal = PATH_TO_REMOVE_AT_FAULT.get().map(|path| rustix::fs::unlink(path.as_c_str()));
-    // Several threads may fault at once, and this one may end the process before the one that removed the file has written the line.
+    // The line is also written if another faulting thread has removed the file, because this thread may end the process first.
     if matches!(removal, Some(Ok(()) | Err(Errno::NOENT))) {
         let line = b"invalid memory access: the state may be damaged; it is rebuilt at the next start\n";
         rustix::io::write(io::stderr(), line).unwrap_or_default();

@@ -245,8 +245,8 @@ impl GenerationManager {
         }))
     }
 
-    /// Opens the generation in use, if it can be trusted and is not damaged, and removes all others. Otherwise it removes no
-    /// generation, because the caller does not know yet whether the state can be rebuilt.
+    /// Opens the generation in use. The inner error says why it cannot be trusted, or that it is damaged. The other generations are removed
+    /// only if the trust file is valid, because the caller does not know yet whether the state can be rebuilt.
     pub(super) fn open(
         &self,
         metrics: &StorageMetrics,

@@ -30,6 +30,7 @@ impl ReadAhead {
         }
     }
 
+    /// Switches read-ahead off while the state is large in relation to the memory, and on again when it fits. Logs each change.
     fn adapt_to(&self, store: &Store, memory_bytes: u64) -> Result<(), Box<dyn Error>> {
         let view = store.view()?;
         let state_bytes = env::file_use(store.env(), view.pages_in_use()?).used_bytes;
@@ -71,7 +72,8 @@ impl ReadAheadBudget {
         ReadAheadBudget { disk_bytes_max: Some(disk_bytes_max), unchecked_bytes: 0 }
     }
 
-    /// Counts a record. Returns `true` once: when the budget runs out, or if the kernel does not count.
+    /// Counts a record, and checks the budget at intervals. Returns `true` only once: when the budget runs out, or when the kernel turns
+    /// out not to count disk reads.
     pub(super) fn count_and_check_exhausted(&mut self, record_bytes: u64) -> bool {
         self.unchecked_bytes += record_bytes;
         if self.unchecked_bytes < Self::BYTES_BETWEEN_CHECKS {

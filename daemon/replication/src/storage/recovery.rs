@@ -135,23 +135,25 @@ impl Storage {
     }
 
     /// Verifies the snapshot that is offered to followers, and sets damaged ones aside. Returns `false` if a new one has to be built. Until
-    /// then the lost one is still offered, and its transfer fails: an older one may not reach the log, and openraft ends without any.
+    /// then the lost snapshot is still offered, although its transfer fails. The reason is that the log may not continue an older one, and
+    /// that openraft stops if there is none.
     pub fn check_snapshots(state: &StateStore, metrics: &StorageMetrics) -> Result<bool, SnapshotError> {
-        let offered = state.newest_snapshot().map(|offered| offered.meta.last_log_id);
+        let offered_position = state.newest_snapshot().map(|offered| offered.meta.last_log_id);
         let mut is_intact = true;
         let found = state.snapshots().newest_intact(None, |error| {
             tracing::error!(message_id = events::SNAPSHOT_DAMAGED, %error, "a damaged snapshot was moved aside; a new one is built");
             metrics.snapshot_damaged.inc();
             is_intact = false;
         })?;
-        let position = found.as_ref().map(|found| found.meta.last_log_id);
-        // The checksum of the offered snapshot is unknown after a start. A newer file is still being built or installed.
+        let found_position = found.as_ref().map(|found| found.meta.last_log_id);
+        // After a start, the checksum of the offered snapshot is unknown, so the verified one takes its place. A newer file is not offered,
+        // because it is still being built or installed.
         if let Some(found) = found
-            && position == offered
+            && found_position == offered_position
         {
             state.set_newest_snapshot(found);
         }
-        Ok(is_intact && position >= offered)
+        Ok(is_intact && found_position >= offered_position)
     }
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.

@@ -187,7 +187,8 @@ impl SessionExpiryQueue {
         self.expiries.get(&id).map(|expiry| expiry.expires_at.since(now))
     }
 
-    /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
+    /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed. They stay in the queue, and are returned again
+    /// after `EXPIRY_RETRY_INTERVAL` unless they were removed.
     pub fn take_expired(&mut self, now: Timestamp, sessions_max: usize) -> Vec<SessionId> {
         debug_assert_eq!(self.expiries.len(), self.by_expiry.len(), "each session has one position in the order");
         let mut expired = Vec::new();
@@ -201,6 +202,7 @@ impl SessionExpiryQueue {
                 expiry.sort_key = now.plus(EXPIRY_RETRY_INTERVAL);
                 expired.push(id);
             } else {
+                // The session was renewed, which does not update its position in the order.
                 expiry.sort_key = expiry.expires_at;
             }
             self.by_expiry.insert((expiry.sort_key, id));

@@ -410,6 +410,7 @@ fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, Snapshot
         .map_err(|source| SnapshotError::Decode { path: path.to_owned(), source })
 }
 
+/// Returns the metadata and the number of records of a snapshot file that has `len` bytes, without reading the records.
 fn read_head_and_trailer(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), SnapshotError> {
     use std::io::{Seek, SeekFrom};
     let mut file = File::open(path).map_err(file_error("open", path))?;

@@ -175,14 +175,16 @@ impl RestoreDemand {
         self.staged.tree_bytes + self.staged.overflow_bytes
     }
 
-    /// A restore writes the keys to the log, and stages them in the state. Before cluster version 7, it also copies them there.
-    /// The leader accepts the entry for the copy while it has its reserve, so the copy may use the reserve. Free space in the log does not
-    /// count, because the log prepares new segments as fast as it fills them.
+    /// Returns how many bytes each file system lacks for this restore. A restore writes the keys to the log, and stages them in the state.
+    /// Before cluster version 7, it also copies them there (`copies`). Free space in the log does not count, because the log prepares new
+    /// segments as fast as it fills them.
     fn missing_bytes(&self, disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, copies: bool) -> MissingBytes {
         let reserve = if self.is_leader { reserve } else { 0 };
         let for_staging = self.staged_bytes().saturating_sub(files.state.free_bytes);
         let state_free_bytes = files.state.free_bytes.saturating_sub(self.staged_bytes());
         let for_copy = if copies { self.staged.file_growth(state_free_bytes) } else { 0 };
+        // The copy may use the reserve, because the leader accepts its entry while the reserve is still free. So only the larger of the two
+        // is needed.
         let Some(state_disk) = disks.state else {
             let needed = self.log_bytes + for_staging + for_copy.max(reserve);
             return MissingBytes { data: needed.saturating_sub(disks.data.bytes), state: 0 };
@@ -330,8 +332,8 @@ impl SpaceMonitor {
         advice_to_free(bytes.saturating_sub(disk.bytes), &self.config.state_dir)
     }
 
-    /// Returns what an operator has to do before a restore can begin. `abandoned_bytes`: what an earlier one has left staged.
-    /// `copies`: whether its last step copies the keys.
+    /// Returns what an operator has to do before a restore can begin. `abandoned_bytes`: what an earlier restore has left staged, which
+    /// counts as free. `copies`: whether the last step of the restore copies the keys.
     pub fn shortage_for_restore(&self, demand: &RestoreDemand, abandoned_bytes: u64, copies: bool) -> Option<String> {
         let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
         // The regular measurement reports a failure.
@@ -339,6 +341,7 @@ impl SpaceMonitor {
         let mut files = *lock(&self.last_usage);
         files.state.free_bytes += abandoned_bytes;
         let missing = demand.missing_bytes(&disks, &files, *reserve_bytes, copies);
+        // The state must also stay within its size limit once the keys are staged.
         files.state.used_bytes = files.state.used_bytes.saturating_sub(abandoned_bytes) + demand.staged_bytes();
         let is_state_full = assess_space(&disks, &files, 0, SpaceLevel::Enough).level == SpaceLevel::StateFull;
         let raise_limit = (demand.is_leader && is_state_full)
@@ -362,7 +365,7 @@ impl SpaceMonitor {
         self.is_unwritable.load(Ordering::Relaxed)
     }
 
-    /// Measures again after many accepted bytes, because a fast disk can fill up within half a second.
+    /// Counts an accepted write. Measures the space again after many accepted bytes, because a fast disk can fill up within half a second.
     fn record_write(&self, bytes: usize) {
         let bytes = to_u64(bytes).saturating_mul(COPIES_PER_ENTRY);
         let admitted_bytes = self.bytes_since_measurement.fetch_add(bytes, Ordering::Relaxed) + bytes;

@@ -335,6 +335,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let mut view = self.view.get_mut().expect("nothing panics while it holds the lock").take();
         let verified = loop {
             let store = Arc::clone(&self.store);
+            // Only the first attempt has the prepared view. A retry opens a new one.
             let taken = view.take();
             let built = run_blocking(move || {
                 let view = taken.unwrap_or_else(|| store.view()).map_err(io::Error::other)?;

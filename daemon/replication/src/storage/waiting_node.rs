@@ -14,10 +14,11 @@ pub fn discard_unused_storage(config: &StorageConfig) -> Result<File, OpenError>
     durable::create_dir_all(data_dir)
         .map_err(|error| file_error("make directory", data_dir)(io::Error::other(error)))?;
     let lock = lock_data_dir(data_dir)?;
-    // A waiting node has the directory of the log, and writes the log when it becomes a member.
     let log = data_dir.join("raft");
-    if std::fs::read_dir(&log).is_ok_and(|mut files| files.next().is_none()) {
-        // The directory of the log is the last, so that the next start completes what a crash interrupted.
+    // The directory of the log stays empty until a waiting node becomes a member.
+    let was_only_waiting = std::fs::read_dir(&log).is_ok_and(|mut files| files.next().is_none());
+    if was_only_waiting {
+        // The directory of the log is removed last, so that the next start completes what a crash interrupted.
         for path in [&config.state_dir, &data_dir.join("snap"), &data_dir.join("ballast"), &log] {
             remove(path).map_err(file_error("remove", path))?;
         }

@@ -80,6 +80,7 @@ impl Notifier {
     }
 }
 
+/// Passes a descriptor to systemd's store, in place of any earlier one with this name. Does nothing without a notification socket.
 fn store_fd(name: &str, fd: &OwnedFd) -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Custom(&format!("FDSTOREREMOVE=1\nFDNAME={name}"))])?;
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };

@@ -98,17 +98,19 @@ impl Supervisor {
         let (commands, queue) = mpsc::channel();
         let supervisor = Supervisor { commands, shared: Arc::clone(&shared) };
         let watchdog_interval = Notifier::watchdog_interval();
-        let desk = SupervisorThread {
+        let supervisor_thread = SupervisorThread {
             shared,
             notifier: Notifier::from_env(),
             watchdog_interval,
             watchdog_fed_at: None,
             phase: Phase::Starting { progress: 0 },
             last_status: (String::new(), None),
-            is_stalled: false,
+            has_stalled: false,
         };
-        let look = watchdog_interval.map_or(POLL_INTERVAL, |every| POLL_INTERVAL.min(every / 6));
-        std::thread::Builder::new().name("supervisor".to_owned()).spawn(move || desk.run(&queue, look))?;
+        let check_interval = watchdog_interval.map_or(POLL_INTERVAL, |every| POLL_INTERVAL.min(every / 6));
+        std::thread::Builder::new()
+            .name("supervisor".to_owned())
+            .spawn(move || supervisor_thread.run(&queue, check_interval))?;
         let latches = conditions.map(|name| ReadyCondition { name, supervisor: supervisor.clone() });
         Ok((supervisor, latches))
     }
@@ -202,17 +204,17 @@ struct SupervisorThread {
     phase: Phase,
     /// The status that was last sent, and the time.
     last_status: (String, Option<Instant>),
-    is_stalled: bool,
+    has_stalled: bool,
 }
 
 impl SupervisorThread {
-    fn run(mut self, queue: &mpsc::Receiver<Command>, every: Duration) {
-        let mut next = Instant::now();
+    fn run(mut self, queue: &mpsc::Receiver<Command>, check_interval: Duration) {
+        let mut next_check = Instant::now();
         loop {
-            match queue.recv_timeout(next.saturating_duration_since(Instant::now())) {
-                Ok(order) => self.handle(order),
+            match queue.recv_timeout(next_check.saturating_duration_since(Instant::now())) {
+                Ok(command) => self.handle(command),
                 Err(RecvTimeoutError::Timeout) => {
-                    next = Instant::now() + every;
+                    next_check = Instant::now() + check_interval;
                     self.check();
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -243,6 +245,8 @@ impl SupervisorThread {
         }
     }
 
+    /// Checks the watched threads, sends the status to systemd, and feeds the watchdog. During the start, also extends the start timeout
+    /// while the node makes progress or waits for other nodes.
     fn check(&mut self) {
         let now = Instant::now();
         let (alive, trouble) = self.check_threads(now);
@@ -301,10 +305,12 @@ impl SupervisorThread {
         }
     }
 
+    /// Feeds the watchdog while the threads are alive, at most three times per watchdog interval. Triggers it at the first stall.
     fn feed_watchdog(&mut self, alive: bool, now: Instant) {
-        let newly_stalled = !alive && !std::mem::replace(&mut self.is_stalled, !alive);
+        let is_first_stall = !alive && !self.has_stalled;
+        self.has_stalled |= !alive;
         let Some(every) = self.watchdog_interval else { return };
-        if newly_stalled {
+        if is_first_stall {
             self.notifier.send(&Message::TriggerWatchdog);
         }
         if alive && self.watchdog_fed_at.is_none_or(|fed| now.duration_since(fed) >= every / 3) {

@@ -92,7 +92,8 @@ struct FieldVisitor {
 }
 
 impl FieldVisitor {
-    /// Any value may contain text of a client, which must neither look like another line nor control a terminal.
+    /// Records one field of an event: as the message, or as a `name=value` suffix and, if it is a known one, as a journal field. Values
+    /// other than a backtrace are escaped, because text of a client must neither look like another line nor control a terminal.
     fn put(&mut self, field: &Field, value: &str) {
         let value = &if field.name() == "backtrace" { value.to_owned() } else { escape_single_line(value.as_bytes()) };
         if field.name() == "message" {
@@ -102,6 +103,7 @@ impl FieldVisitor {
         if let Some((_, name)) = JOURNAL_FIELD_NAMES.iter().find(|(known, _)| *known == field.name()) {
             put_field(&mut self.fields, name, value.as_bytes());
         }
+        // The message id is only a journal field.
         if field.name() != "message_id" {
             write!(self.message_suffix, " {}={value}", field.name()).expect("a String takes everything");
         }

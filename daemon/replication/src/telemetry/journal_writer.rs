@@ -132,6 +132,7 @@ impl SenderThread {
         }
     }
 
+    /// Waits for the next line and takes it. The queue counts as sending until the caller resets that.
     fn next(&self) -> Vec<u8> {
         let mut queue = self.shared.queue();
         loop {

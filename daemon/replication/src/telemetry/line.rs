@@ -43,9 +43,10 @@ pub(super) fn dropped_lines_notice(count: u64, node: &str) -> Vec<u8> {
 
 /// Appends a field: its name, the length of the value, and the value. The value may contain any bytes, including line breaks.
 pub(super) fn put_field(line: &mut Vec<u8>, name: &str, value: &[u8]) {
-    let in_character = |at: usize| value.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
+    let is_utf8_continuation = |at: usize| value.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
+    // A long value is cut at the beginning of a character.
     let mut end = value.len().min(VALUE_BYTES_MAX);
-    while in_character(end) {
+    while is_utf8_continuation(end) {
         end -= 1;
     }
     let value = &value[..end];

@@ -186,10 +186,12 @@ fn parse_traceparent(traceparent: Option<&[u8]>) -> SamplingRequest {
 fn parse_valid_traceparent(text: &[u8]) -> Option<SamplingRequest> {
     let version = from_hex::<1>(text.get(..2)?)?[0];
     let rest = text.get(2..)?;
+    // `rest` begins with 53 bytes: `-`, 32 digits of the trace id, `-`, 16 digits of the span id, `-`, and 2 digits of flags.
+    let has_dashes = [rest.first(), rest.get(33), rest.get(50)] == [Some(&b'-'); 3];
     // Later versions may have more fields after the flags. Version 0 does not.
-    let ends = if version == 0 { rest.len() == 53 } else { rest.len() == 53 || rest.get(53) == Some(&b'-') };
-    let dashes = [rest.first(), rest.get(33), rest.get(50)] == [Some(&b'-'); 3];
-    if version == u8::MAX || !ends || !dashes {
+    let has_valid_end = rest.len() == 53 || (version > 0 && rest.get(53) == Some(&b'-'));
+    let is_well_formed = version != u8::MAX && has_dashes && has_valid_end;
+    if !is_well_formed {
         return None;
     }
     let parent = Parent::remote(from_hex(&rest[1..33])?, from_hex(&rest[34..50])?)?;

@@ -165,6 +165,9 @@ pub(super) fn claimed_name_and_key_hash(
     identity.ok_or_else(|| io::Error::other("the certificates of the host contain no valid name or key"))
 }
 
+/// Returns the name and the key hash that the peer's certificates claim. The key is that of the binding certificate; without one, it is
+/// that of the leaf, unless `needs_binding`. The name is that of the leaf; without one, it is that of the binding certificate, if the leaf
+/// lists it as a host.
 fn presented_name_and_key_hash(connection: &CommonState, needs_binding: bool) -> Option<(String, [u8; 32])> {
     let (leaf, others) = connection.peer_certificates()?.split_first()?;
     let leaf_info = CertInfo::parse(leaf).ok()?;

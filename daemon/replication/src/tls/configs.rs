@@ -158,13 +158,15 @@ impl Sources {
         verifier.map_err(|source| TlsError::BuildClientVerifier { path: path(), source })
     }
 
+    /// Returns the identity that this node's certificate names. A certificate without one must have the node's name as a DNS name.
     fn identity_in(&self, own: &TlsCredentials) -> Result<CertIdentity, TlsError> {
         let path = || self.config.cert_file.clone();
         let leaf = own.chain.first().ok_or_else(|| TlsError::NoNodeName { path: path() })?;
-        let leaf = CertInfo::parse(leaf);
-        let leaf =
-            leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
-        let CertInfo { identity, hosts, .. } = leaf?;
+        let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).map_err(|error| TlsError::NotX509 {
+            file_kind: "certificate",
+            path: path(),
+            reason: error.reason,
+        })?;
         if let Some(identity) = identity {
             return Ok(identity);
         }

@@ -261,12 +261,12 @@ impl PeerTls {
     pub fn stage(&self, config: TlsConfig) -> Result<StagedTls, TlsError> {
         let sources = &self.configs.load_full().sources;
         let usage = if sources.issued.is_some() { CertUsage::ServerAndClient } else { sources.usage };
-        let staged = StagedTls::read(config, self.name().as_deref(), usage)?;
+        let StagedTls(config, credentials) = StagedTls::read(config, self.name().as_deref(), usage)?;
         // Static peers have no other proof than the URI.
-        if sources.has_static_peers && staged.1.leaf().is_none_or(|leaf| leaf.identity.is_none()) {
-            return Err(TlsError::NoNodeName { path: staged.0.cert_file });
+        if sources.has_static_peers && credentials.leaf().is_none_or(|leaf| leaf.identity.is_none()) {
+            return Err(TlsError::NoNodeName { path: config.cert_file });
         }
-        Ok(staged)
+        Ok(StagedTls(config, credentials))
     }
 
     /// Connections made from now on use this. Whether it is anything new.
@@ -524,7 +524,7 @@ async fn connect_with_alpn(
     client.alpn_protocols = vec![protocol.to_vec()];
     let connector = TlsConnector::from(Arc::new(client));
     let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
-    // Without this response it took us for a member that forgot its certificate.
+    // A node that does not confirm the protocol has taken this client for a member without a certificate.
     if stream.get_ref().1.alpn_protocol() != Some(protocol) {
         let protocol = String::from_utf8_lossy(protocol);
         let text = format!("the node does not support {protocol}; does it run an older version?");

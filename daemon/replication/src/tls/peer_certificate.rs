@@ -14,6 +14,8 @@ impl LoadedConfigs {
         self.proven_identity(connection).ok_or_else(|| missing_proof_error(connection, nameless_message()))
     }
 
+    /// Returns the identity that the peer's certificates prove. Without certificate files, the proof of membership alone decides. With
+    /// files, the leaf gives the name, and a proof that the cluster's own CA has issued gives the membership, once that CA exists.
     fn proven_identity(&self, connection: &CommonState) -> Option<CertIdentity> {
         let (leaf, others) = connection.peer_certificates()?.split_first()?;
         let proof = binding_certificate::proof_of_membership(leaf, others);

@@ -60,7 +60,7 @@ impl IndexWaiters {
         let Some((_place, reached)) = self.enqueue(index.get()) else {
             return;
         };
-        // An error would mean that the sender is gone without a word: the queue lives as long as `self`.
+        // The sender is never dropped without sending, because the queue lives as long as `self`.
         reached.await.unwrap_or(());
         debug_assert!(self.applied_index() >= index, "a task is woken only when the state has reached its index");
     }
@@ -103,17 +103,19 @@ impl IndexWaiters {
         self.update_lowest_awaited(&queue);
     }
 
-    /// A place in the queue, or `None` if the state has reached the index.
+    /// Queues a waiter for this index. Returns its entry, which leaves the queue when it is dropped, and the receiver of the wake-up.
+    /// Returns `None` if the state has already reached the index.
     fn enqueue(&self, index: u64) -> Option<(QueueEntry<'_>, oneshot::Receiver<()>)> {
         let (sender, receiver) = oneshot::channel();
         let mut queue = lock(&self.queue);
         let index_and_ticket = (index, queue.next_ticket);
         queue.next_ticket += 1;
         queue.by_index.insert(index_and_ticket, sender);
-        let is_first = index < self.lowest_awaited_index.load(Ordering::SeqCst);
+        let is_new_lowest = index < self.lowest_awaited_index.load(Ordering::SeqCst);
         self.update_lowest_awaited(&queue);
-        // For a later index, the thread looks at `lowest_awaited_index` after it has applied the entries.
-        if is_first
+        // The apply thread may be delaying the commit of an acknowledged index, so it is woken. For a later index, it reads
+        // `lowest_awaited_index` itself after it has applied the entries.
+        if is_new_lowest
             && index <= self.acked_index.load(Ordering::SeqCst)
             && let Some(thread) = &queue.apply_thread
         {

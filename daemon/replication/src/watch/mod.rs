@@ -193,9 +193,9 @@ impl Watch {
         loop {
             let notified = self.topics.iter().map(|(_, subscribers)| Box::pin(subscribers.notify.notified()));
             let mut notified: Vec<_> = notified.collect();
-            // In the lists before the look at the versions: a change after the look finds this watch there.
-            for notified in &mut notified {
-                notified.as_mut().enable();
+            // The notifications are enabled before the versions are read, so that a change after that read wakes this watch.
+            for notification in &mut notified {
+                notification.as_mut().enable();
             }
             let version = self.version_sum();
             if version != self.seen_version_sum {

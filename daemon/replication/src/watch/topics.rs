@@ -57,7 +57,8 @@ impl Topics {
             }
             TopicName::Prefix(prefix) => {
                 let mut prefixes = lock(&self.prefixes);
-                if !remove_registration(&mut prefixes.by_name, prefix, subscribers) {
+                let was_last = remove_registration(&mut prefixes.by_name, prefix, subscribers);
+                if !was_last {
                     return;
                 }
                 self.prefix_count.fetch_sub(1, Ordering::SeqCst);
@@ -96,15 +97,15 @@ impl Topics {
         }
     }
 
-    /// Topics inside of these trees, or around them.
+    /// Adds the topics that the deletion of these trees affects: keys and prefixes inside a tree, and prefixes that contain a tree.
     fn collect_overlapping(&self, trees: &[Box<[u8]>], touched: &mut Vec<Arc<Subscribers>>) {
-        let is_inside = |name: &[u8]| trees.iter().any(|tree| name.starts_with(tree));
-        let is_around = |name: &[u8]| trees.iter().any(|tree| tree.starts_with(name));
+        let is_inside_tree = |name: &[u8]| trees.iter().any(|tree| name.starts_with(tree));
+        let contains_tree = |name: &[u8]| trees.iter().any(|tree| tree.starts_with(name));
         for shard in &self.key_shards {
-            touched.extend(lock(shard).iter().filter(|(key, _)| is_inside(key)).map(|(_, found)| found.clone()));
+            touched.extend(lock(shard).iter().filter(|(key, _)| is_inside_tree(key)).map(|(_, found)| found.clone()));
         }
         let prefixes = lock(&self.prefixes);
-        let concerned = prefixes.by_name.iter().filter(|(prefix, _)| is_inside(prefix) || is_around(prefix));
+        let concerned = prefixes.by_name.iter().filter(|(prefix, _)| is_inside_tree(prefix) || contains_tree(prefix));
         touched.extend(concerned.map(|(_, found)| found.clone()));
     }
 

@@ -292,6 +292,7 @@ fn verify_and_drain(state: io::PipeReader, value_bytes_max: u64) -> Result<(u64,
     verified
 }
 
+/// Writes the entry to both `file` and `copy`. Fails if it has more than `bytes_max` bytes.
 fn spool(mut entry: impl Read, file: &mut File, mut copy: io::PipeWriter, bytes_max: u64) -> Result<(), ArchiveError> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut bytes = 0;

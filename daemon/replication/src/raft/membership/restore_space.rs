@@ -15,26 +15,29 @@ const STAGING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a voter that lags or is silent is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Returns what an operator has to do, unless a majority has space for this number of entries, or no voter is known to lack it.
+/// Asks the voters whether they have space for a restore with this number of entries, and returns what an operator has to do. Returns
+/// `None` if a majority has space, or if no voter has reported a shortage.
 pub(super) async fn shortage_of_voters(replica: &Replica, entries: u64) -> Option<String> {
     let voters = replica.status().members.into_iter().filter(|member| member.is_voter);
-    let mut responses: FuturesUnordered<_> = voters.map(|voter| shortage_of(replica, voter.peer, entries)).collect();
-    let mut needed = majority(responses.len());
+    let mut pending: FuturesUnordered<_> = voters.map(|voter| shortage_of(replica, voter.peer, entries)).collect();
+    let mut missing_approvals = majority(pending.len());
     let mut shortages = Vec::new();
     let deadline = Instant::now() + STAGING_TIMEOUT;
-    while needed > 0
-        && needed <= responses.len()
-        && let Ok(Some(response)) = timeout_at(deadline, responses.next()).await
+    // Waits until a majority has space, until the remaining voters are too few for that, or until the deadline.
+    while missing_approvals > 0
+        && missing_approvals <= pending.len()
+        && let Ok(Some(response)) = timeout_at(deadline, pending.next()).await
     {
         match response {
             Some(shortage) => shortages.push(shortage),
-            None => needed -= 1,
+            None => missing_approvals -= 1,
         }
     }
-    (needed > 0 && !shortages.is_empty()).then(|| shortages.join("; "))
+    (missing_approvals > 0 && !shortages.is_empty()).then(|| shortages.join("; "))
 }
 
-/// Waits until the voter has staged all entries, because until then it would underestimate the copy.
+/// Returns the voter's shortage of space, or `None` if it has enough. Asks again until the voter has staged all entries, because until then
+/// it would underestimate the copy.
 async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<String> {
     loop {
         let response = if voter.id == replica.identity.node_id {
@@ -44,7 +47,7 @@ async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<Str
         };
         match response {
             Ok(RestoreSpace { staged_entries, shortage }) if staged_entries == entries => {
-                return Some(format!("on {}, {}", voter.info.name, shortage?));
+                return shortage.map(|shortage| format!("on {}, {shortage}", voter.info.name));
             }
             Ok(_) | Err(_) => sleep(RETRY_DELAY).await,
         }

@@ -55,12 +55,14 @@ pub(super) enum Successor {
 }
 
 impl Membership {
-    /// Transfers leadership to the given member (id or name), or to the best follower. This works on every node.
+    /// Transfers leadership to the given member (id or name), or to the best follower. This works on every node. Returns the old leader,
+    /// the new leader, and the time that the transfer took.
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<(Peer, Peer, Duration), TransferError> {
         let from = self.replica.leader().ok_or(TransferError::NoLeader)?;
         let target = match to {
             Some(to) => {
-                Successor::Required(check_target_health(&self.replica, find_voter(&self.replica, to, &from)?).await?)
+                let voter = find_voter(&self.replica, to, &from)?;
+                Successor::Required(check_target_health(&self.replica, voter).await?)
             }
             None => {
                 let best = ranked_successors(&self.replica, &from).await.into_iter().next();
@@ -175,10 +177,10 @@ fn find_voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, Transfer
     Ok(member.peer.clone())
 }
 
-/// Returns the same voter, unless it has a fault and another voter has none.
+/// Refuses a target that has a fault while another voter is healthy. In all other cases, returns the target unchanged.
 async fn check_target_health(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
-    // The others are asked only if necessary, because one that is away delays the transfer.
-    let refusal = match fetch_voter_disks(replica, |id| id == target.id).await.first().map(|voter| voter.condition) {
+    let make_refusal = match fetch_voter_disks(replica, |id| id == target.id).await.first().map(|voter| voter.condition)
+    {
         Some(DiskCondition::Full) => |to, others| TransferError::TargetDiskFull { to, others },
         Some(DiskCondition::Stalled) => |to, others| TransferError::TargetDiskStalled { to, others },
         Some(DiskCondition::MemberLagging | DiskCondition::MemberSilent) => {
@@ -186,9 +188,10 @@ async fn check_target_health(replica: &Replica, target: Peer) -> Result<Peer, Tr
         }
         Some(DiskCondition::Healthy) | None => return Ok(target),
     };
-    match ranked_successors(replica, &target).await.into_iter().find(|voter| voter.condition == DiskCondition::Healthy)
-    {
-        Some(other) => Err(refusal(target.info.name, other.peer.info.name)),
+    // The other voters are asked only now, because an unreachable one delays the transfer.
+    let other_voters = ranked_successors(replica, &target).await;
+    match other_voters.into_iter().find(|voter| voter.condition == DiskCondition::Healthy) {
+        Some(healthy) => Err(make_refusal(target.info.name, healthy.peer.info.name)),
         None => Ok(target),
     }
 }

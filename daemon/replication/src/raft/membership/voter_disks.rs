@@ -64,6 +64,8 @@ impl MemberDisk {
         local.map(|(subject, fault)| MemberFault::Local { subject, fault }).chain(self.into_fault()).collect()
     }
 
+    /// Returns the fault of the disk or of the progress, if the member has reported one. For a healthy member, only repeated hand-overs are
+    /// a fault.
     fn into_fault(self) -> Option<MemberFault> {
         let refusal = self.progress.and_then(|progress| progress.next_entry_refusal);
         match self.condition {
@@ -72,7 +74,8 @@ impl MemberDisk {
             DiskCondition::Stalled => self.speed?.stall_description.map(MemberFault::DiskStalled),
             DiskCondition::MemberLagging => self.progress.filter(Progress::is_stalled).map(MemberFault::NoProgress),
             DiskCondition::Healthy => {
-                Some(self.progress?.recent_handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
+                let handovers = self.progress?.recent_handovers;
+                (handovers > 1).then_some(MemberFault::RepeatedHandovers(handovers))
             }
             DiskCondition::MemberSilent => None,
         }
@@ -182,7 +185,7 @@ pub(super) async fn ranked_successors(replica: &Replica, leader: &Peer) -> Vec<M
     fetch_voter_disks(replica, |id| id != leader.id).await
 }
 
-/// Asks the voters with these ids, unless they are fenced. Returns those with space first, and among them the one that is least behind.
+/// Fetches the disk reports of the voters that `is_asked` selects, except fenced ones. Sorts them best first: by condition, then by lag.
 pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
     let fenced = replica.participation.fenced_members();
     let is_candidate =
@@ -194,6 +197,7 @@ pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) 
     disks
 }
 
+/// Returns the disk of a member, which may be this node. A member that does not answer within `limit` counts as silent.
 async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
     let MemberStatus { peer, lag_entries, .. } = member;
     let mut disk = MemberDisk {
@@ -216,7 +220,8 @@ async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Durat
     disk
 }
 
-/// Asks the best of these voters about the silent ones. It can win an election with voters that this leader does not reach.
+/// Fills in the disk speed of silent successors by asking through the best successor, if that one is healthy. It can win an election with
+/// voters that this leader does not reach.
 pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &mut [MemberDisk]) {
     let Some((best, others)) = successors.split_first_mut() else { return };
     if best.condition != DiskCondition::Healthy {
@@ -225,7 +230,7 @@ pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &m
     for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::MemberSilent) {
         let request = Request::RelayMemberReport { id: silent.peer.id };
         if let Ok(report) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
-            // It stays silent for this leader, so it is not chosen as the successor.
+            // The condition stays `MemberSilent`, so this voter is not chosen as the successor.
             silent.speed = Some(report.disk_speed);
         }
     }

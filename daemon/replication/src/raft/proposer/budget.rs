@@ -75,7 +75,8 @@ impl InFlightBudget {
         Ok(BudgetReservation { total_in_flight_bytes: Arc::clone(&self.in_flight_bytes), bytes, window_permit: None })
     }
 
-    /// Reserves the memory of a command, and waits for its window. It gives up after half of the time limit of a write.
+    /// Reserves the memory of a command. Unless the command is small, also waits to enter the window for its size, for at most half of the
+    /// time limit of a write.
     pub(super) async fn admit(&self, bytes: usize, replica: &Replica) -> Result<BudgetReservation, NotCommitted> {
         let mut share = self.reserve(bytes)?;
         let Some(window) = self.window_for(bytes) else { return Ok(share) };
@@ -84,6 +85,7 @@ impl InFlightBudget {
         if share.window_permit.is_some() {
             return Ok(share);
         }
+        // The wait has timed out. That counts as overload only if a leader is known.
         if !replica.leader_contact().is_leader_known {
             return Err(NotCommitted::NoLeader { waited_ms: millis(wait_max) });
         }

@@ -83,27 +83,26 @@ impl Submission {
         Submission::from_commands(vec![command], share, part_of.into_iter().collect(), pace)
     }
 
-    /// Returns the commands that a follower sent together, and the receiver of their outcome. If they need a log entry of their own, returns
-    /// their share of the budget.
+    /// Returns a submission with the commands that a follower sent together, and the receiver of their outcome. If the commands need a log
+    /// entry of their own, gives `share` back as the error.
     pub(super) fn from_follower(
         command: &Bytes,
         share: BudgetReservation,
         part_of: &[Parent],
         pace: ClientPace,
     ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), BudgetReservation> {
+        let Some(commands) = groupable_commands(command) else { return Err(share) };
         // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
-        let shared = match groupable_commands(command) {
-            Some(commands) if !lacks_acl_check(command) => Some(commands),
-            Some(_) | None => None,
-        };
-        match shared.filter(|commands| commands.len() > 1 || command.len() <= GROUPABLE_BYTES_MAX) {
-            Some(commands) => {
-                let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
-                let (submission, answered) = Submission::from_commands(commands, share, part_of.to_vec(), pace);
-                Ok((Submission { is_forwarded: true, ..submission }, answered))
-            }
-            None => Err(share),
+        if lacks_acl_check(command) {
+            return Err(share);
         }
+        let is_one_large_command = commands.len() <= 1 && command.len() > GROUPABLE_BYTES_MAX;
+        if is_one_large_command {
+            return Err(share);
+        }
+        let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
+        let (submission, answered) = Submission::from_commands(commands, share, part_of.to_vec(), pace);
+        Ok((Submission { is_forwarded: true, ..submission }, answered))
     }
 
     fn from_commands(
@@ -172,8 +171,8 @@ impl CommandGrouper {
         lock(&self.state).active_writers += 1;
     }
 
-    /// Returns the next group, after it waited for the clients of the last one. `None` ends the writer, because no command waits, or
-    /// because another writer gathers them.
+    /// Waits briefly for the clients of the last group, and then takes the next group. Returns `None` if no command waits, or if another
+    /// writer is gathering. The calling writer then no longer counts as active, and must end.
     pub(super) async fn gather_next_group(&self) -> Option<Vec<Submission>> {
         {
             let mut state = lock(&self.state);
@@ -206,27 +205,28 @@ impl CommandGrouper {
         is_useful.then_some(awaited.min(AWAITED_SUBMISSIONS_MAX))
     }
 
-    /// Returns what waits, as the next group. `None` ends the writer.
+    /// Takes the oldest submissions that fit into one group, and at least one. Returns `None` if the queue is empty. The calling writer
+    /// then no longer counts as active, and must end.
     fn take_next_group(&self) -> Option<Vec<Submission>> {
         let mut state = lock(&self.state);
         let mut bytes = 0;
         let mut commands = 0;
-        let mut count = 0;
+        let mut member_count = 0;
         for member in &state.waiting {
             bytes += member.bytes();
             commands += member.commands.len();
-            if count > 0 && (commands > GROUP_COMMANDS_MAX || bytes > GROUP_BYTES_MAX) {
+            if member_count > 0 && (commands > GROUP_COMMANDS_MAX || bytes > GROUP_BYTES_MAX) {
                 break;
             }
-            count += 1;
+            member_count += 1;
         }
-        if count == 0 {
+        if member_count == 0 {
             state.active_writers -= 1;
             return None;
         }
         state.last_group_began_at = Some(Instant::now());
-        state.last_group_was_full = count < state.waiting.len();
-        Some(state.waiting.drain(..count).collect())
+        state.last_group_was_full = member_count < state.waiting.len();
+        Some(state.waiting.drain(..member_count).collect())
     }
 
     /// Queues commands again that were certainly not appended, ahead of later ones.

@@ -19,7 +19,8 @@ impl GroupWriter {
     /// Queues a submission, and starts a writer unless one will take it.
     pub(super) fn enqueue(proposer: &Proposer, member: Submission) {
         let is_lone_forwarded = member.is_forwarded && member.commands.len() == 1;
-        if !proposer.queue.grouper.enqueue(member, proposer.replica.claims_leadership()) {
+        let needs_writer = proposer.queue.grouper.enqueue(member, proposer.replica.claims_leadership());
+        if !needs_writer {
             return;
         }
         let writer = GroupWriter::new(proposer);
@@ -86,13 +87,14 @@ impl GroupWriter {
         }
     }
 
-    /// Queues the submissions again, except those that have waited for too long.
+    /// Queues this node's submissions again, and pauses before the next attempt. Refuses forwarded submissions, and those that have waited
+    /// too long for a leader.
     async fn wait_for_leader(&mut self, members: Vec<Submission>) {
         let Proposer { replica, queue } = &self.proposer;
-        let hold = replica.leader_wait_max();
+        let wait_max = replica.leader_wait_max();
         let members = group::refuse_forwarded(members);
         let (late, rest): (Vec<_>, Vec<_>) =
-            members.into_iter().partition(|member| member.proposed_at.elapsed() >= hold);
+            members.into_iter().partition(|member| member.proposed_at.elapsed() >= wait_max);
         for member in late {
             let waited_ms = millis(member.proposed_at.elapsed());
             member.reply(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
@@ -127,6 +129,8 @@ impl GroupWriter {
         result
     }
 
+    /// Makes one attempt to propose the group. Unless the attempt appended nothing and must be repeated, records how many of the group's
+    /// commands are this node's own.
     async fn try_once(&self, members: &[Submission], leads: bool) -> AttemptResult {
         debug_assert!(!members.is_empty(), "a group has at least one command");
         debug_assert!(
@@ -137,11 +141,11 @@ impl GroupWriter {
         let part_of: Vec<Parent> =
             members.iter().flat_map(|member| &member.trace_parents).take(TRACES_MAX).copied().collect();
         let tried = self.proposer.try_propose(&command, &part_of, leads, group::pace_of(members)).await;
-        let own = members.iter().filter(|member| !member.is_forwarded).count();
+        let own_count = members.iter().filter(|member| !member.is_forwarded).count();
         if let AttemptResult::Done(_) = tried
-            && own > 0
+            && own_count > 0
         {
-            let commands = f64::from(u32::try_from(own).expect("a group is small"));
+            let commands = f64::from(u32::try_from(own_count).expect("a group is small"));
             self.proposer.replica.metrics.raft.commands_per_group.observe(commands);
         }
         tried

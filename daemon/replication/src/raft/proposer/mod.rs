@@ -318,18 +318,19 @@ impl Proposer {
     async fn append_parts(&self, parts: &[GroupPart]) -> AttemptResult {
         let started = Instant::now();
         let payloads: Vec<LogPayload> = parts.iter().map(|part| self.payload(&part.command)).collect();
-        let written = async {
+        let writing = async {
             self.replica.raft.client_write_many(payloads, WriteOption::default()).await?.try_collect::<Vec<_>>().await
         };
-        let written = match written.await {
+        let written = match writing.await {
             Ok(written) => written,
             Err(error) => return result_of_raft_error(&RaftError::Fatal(error), started),
         };
-        let result = |written: WriteResult<TypeConfig>| match written {
+        let result_of_part = |part: WriteResult<TypeConfig>| match part {
             Ok(WriteResponse { log_id, response }) => committed_result(log_id, response),
             Err(error) => result_of_raft_error(&RaftError::APIError(error), started),
         };
-        split_group::combine_results(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
+        let results = written.into_iter().map(result_of_part).collect();
+        split_group::combine_results(parts, results, millis(started.elapsed()))
     }
 
     /// Returns the content of a log entry for a command that is accepted now.
@@ -452,6 +453,7 @@ impl Proposer {
         if state.acl_enforcement() != AclEnforcement::On || !lacks_acl_check(command) {
             return Ok(());
         }
+        // The cached `On` also stands for watch mode and for a node without a state, so the exact mode is read.
         match state.view().and_then(|view| view.acl_mode()) {
             Ok(AclMode::Off | AclMode::Watch) => Ok(()),
             Ok(AclMode::On) | Err(_) => {
@@ -494,6 +496,7 @@ impl Proposer {
                 let unknown = AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }));
                 answered.await.unwrap_or(unknown)
             }
+            // The commands need a log entry of their own. `_share` keeps their bytes reserved during the write.
             Err(_share) => self.propose_as_leader(command, part_of).await,
         }
     }

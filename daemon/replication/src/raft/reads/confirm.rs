@@ -79,7 +79,7 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
     }
 }
 
-/// Returns how many of the others must agree in addition, if the first ones do.
+/// Returns how many of `others`, taken in order, must join `agree` to form a quorum. Returns their total if even that is too few.
 fn votes_needed(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]) -> usize {
     let mut agree = agree.clone();
     for (position, peer) in others.iter().enumerate() {

@@ -177,7 +177,7 @@ impl ReadGate {
         if watches.applied_index() >= needed {
             return Ok(());
         }
-        // A raft core that waits for the disk receives no further heartbeats.
+        // The commit index is recorded here, because a raft core that waits for the disk receives no further heartbeats.
         self.replica.progress_meter().record_commit_index(needed.get());
         let left = self.replica.settings.leader_wait.saturating_sub(started.elapsed());
         let is_applied = tokio::select! {
@@ -252,6 +252,7 @@ impl ReadGate {
         index.await.unwrap_or(None)
     }
 
+    /// Fetches one read index for each batch of waiting readers, until no reader waits.
     async fn run_batches(self, consistency: Consistency) {
         let rounds = match consistency {
             Consistency::Stale | Consistency::Leader => &self.batchers.leader_reads,
@@ -264,7 +265,8 @@ impl ReadGate {
             let Some(waiting) = rounds.take_next_batch() else { return };
             let began = Instant::now();
             let index = self.read_index(consistency).await;
-            rounds.window.end_batch((waiting.len() + rounds.waiting_count()).min(AWAITED_READERS_MAX), began);
+            let expected_readers = waiting.len() + rounds.waiting_count();
+            rounds.window.end_batch(expected_readers.min(AWAITED_READERS_MAX), began);
             for reader in waiting {
                 // A reader that disconnected needs no response.
                 let _ = reader.send(index);

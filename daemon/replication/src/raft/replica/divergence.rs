@@ -24,8 +24,8 @@ pub(in crate::raft) fn check_not_diverged(replica: &Replica, node_id: u64) -> Re
     Ok(())
 }
 
-/// Returns an error if these entries of a leader, or earlier ones, contradict the committed entries of this node. `commit`: the last
-/// entry that the leader has committed, if its message names it.
+/// Compares entries of a leader with the committed entries of this node, and remembers a leader that contradicts them. Returns an error for
+/// such a leader, also in later calls. `commit`: the last entry that the leader has committed, if its message names it.
 pub(in crate::raft) async fn check_leader_log(
     replica: &Replica,
     leader: LeaderId,
@@ -35,13 +35,14 @@ pub(in crate::raft) async fn check_leader_log(
     let Some(own) = last_committed(replica) else { return Ok(()) };
 
     let has_contradiction = contradicts_committed(replica, own, entries.chain(commit));
-    // A deposed leader may lack committed entries. openraft refuses it.
+    // Only a leader that is not deposed is remembered. A deposed one may lack committed entries, and openraft refuses it.
     if has_contradiction
         && replica.raft.with_raft_state(move |core| core.vote_ref().leader_id <= leader).await == Ok(true)
     {
         *lock(&replica.participation.log_agreement.diverged_leader) = Some(leader);
     }
     let checked = check_not_diverged(replica, leader.node_id);
+    // Once the diverged leader commits an entry of its own, a majority has continued without this node's entries.
     if checked.is_err() && commit.is_some_and(|commit| commit.leader_id == leader) {
         replica.pool.disk_states().record_discarded_entries(own.index);
     }
@@ -50,15 +51,15 @@ pub(in crate::raft) async fn check_leader_log(
 
 /// Returns whether one of these entries of a leader contradicts `own`, the last committed entry of this node.
 fn contradicts_committed(replica: &Replica, own: LogId, entries: impl Iterator<Item = LogId>) -> bool {
-    // A restored majority may repeat a term, which only the entries themselves show. They may be on the disk, so one of each leader has
-    // to suffice, and only after a start.
+    // A restored majority may repeat a term, which only a comparison with the stored entry shows. That may read the disk. So only the first
+    // entry of each leader is looked up, and only while the log from before this node's start is unconfirmed.
     let is_unconfirmed = !replica.participation.log_agreement.is_comparable(Index::new(own.index));
     let mut previous_leader = None;
     for entry in entries {
         let is_first_of_leader = previous_leader != Some(entry.leader_id);
         previous_leader = Some(entry.leader_id);
-        let is_looked_up = is_first_of_leader && is_unconfirmed && entry.index <= own.index;
-        if !can_share_a_log(own, entry) || (is_looked_up && has_other_entry(replica, entry)) {
+        let needs_lookup = is_first_of_leader && is_unconfirmed && entry.index <= own.index;
+        if !can_share_a_log(own, entry) || (needs_lookup && has_other_entry(replica, entry)) {
             return true;
         }
     }

@@ -27,11 +27,14 @@ impl LogEndHistory {
         }
     }
 
-    /// Removes the observation whose loss matters least, but never the first or the last one.
+    /// Removes the observation whose loss matters least: the one that leaves the smallest gap in relation to its age. The first and the
+    /// last one stay.
     fn downsample(&mut self, now: Timestamp) {
+        let time_of = |at: usize| self.0[at].0;
         let loss = |at: usize| {
-            let gap = self.0[at + 1].0.since(self.0[at - 1].0).as_secs_f64();
-            gap / now.since(self.0[at].0).as_secs_f64()
+            let gap = time_of(at + 1).since(time_of(at - 1));
+            let age = now.since(time_of(at));
+            gap.as_secs_f64() / age.as_secs_f64()
         };
         let least = (1..self.0.len() - 1).map(|at| (at, loss(at))).min_by(|(_, a), (_, b)| a.total_cmp(b));
         if let Some((at, _)) = least {

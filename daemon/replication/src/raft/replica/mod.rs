@@ -148,12 +148,10 @@ impl Replica {
         let staleness = match since_heard {
             Some(silence) if is_current => silence.max(self.overdue_entry_wait().unwrap_or_default()),
             // The cluster may have changed at any time since the newest entry that this node has.
-            Some(_) | None => self
-                .state()
-                .cluster_clock()
-                .newest_entry_age()
-                .unwrap_or_default()
-                .max(self.clock.now().since_clock_start()),
+            Some(_) | None => {
+                let newest_entry_age = self.state().cluster_clock().newest_entry_age().unwrap_or_default();
+                newest_entry_age.max(self.clock.now().since_clock_start())
+            }
         };
         LeaderContact { is_leader_known: leader.is_some(), is_leader, since_heard, staleness }
     }

@@ -116,7 +116,8 @@ impl ProgressMeter {
         self.known_commit_index.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow network.
+    /// Records the positions of this node, and updates two waits: since when a committed entry is not applied, and since when this leader's
+    /// commit index stands still. `transfer_time`: how long its uncommitted writes may take on a slow network.
     pub(in crate::raft) fn record_positions(&self, now: Timestamp, sample: LogPositions, transfer_time: Duration) {
         self.record_commit_index(sample.commit_index);
         let committed = self.known_commit_index.load(Ordering::Relaxed);
@@ -126,9 +127,9 @@ impl ProgressMeter {
             history.leader_since = now;
             history.commit_waiting_since = None;
         }
-        let since =
+        let unapplied_since =
             history.commits.first_time_beyond(sample.applied_index).map(|since| since.max(history.leader_since));
-        self.unapplied_since_ns.store(since.map_or(NO_ENTRY_WAITING, Timestamp::as_nanos), Ordering::Relaxed);
+        self.unapplied_since_ns.store(unapplied_since.map_or(NO_ENTRY_WAITING, Timestamp::as_nanos), Ordering::Relaxed);
         history.commit_waiting_since = match history.commit_waiting_since {
             _ if !sample.has_uncommitted => None,
             Some((index, since)) if index == committed => Some((index, since)),

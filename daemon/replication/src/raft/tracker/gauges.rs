@@ -89,14 +89,15 @@ impl Gauges {
         lock(&self.log_ends).lag_time(self.replica.clock.now(), index)
     }
 
-    pub(super) fn set_peer_gauges(&self, now: &RaftMetrics<TypeConfig>) {
-        let moment = self.replica.clock.now();
-        let end = now.last_log_index.unwrap_or(0);
+    /// Records where the log ends now. From that history, sets the age of the oldest entry and the lag of each member.
+    pub(super) fn set_peer_gauges(&self, raft_metrics: &RaftMetrics<TypeConfig>) {
+        let now = self.replica.clock.now();
+        let log_end = raft_metrics.last_log_index.unwrap_or(0);
         let mut ends = lock(&self.log_ends);
-        ends.record(moment, end);
-        let purged = now.purged.map_or(0, |id| id.index);
-        let since = |index| ends.lag_time(moment, index).unwrap_or_default();
-        self.replica.metrics.raft.log_oldest_age_seconds.set(since(purged).as_secs_f64());
+        ends.record(now, log_end);
+        let purged = raft_metrics.purged.map_or(0, |id| id.index);
+        let age_of_entry_after = |index| ends.lag_time(now, index).unwrap_or_default();
+        self.replica.metrics.raft.log_oldest_age_seconds.set(age_of_entry_after(purged).as_secs_f64());
         let members = self.replica.status().members.into_iter();
         let progress = members.map(|member| {
             // Until a member has answered this leader, it seems to lack the whole log.
@@ -104,7 +105,7 @@ impl Gauges {
             PeerProgress {
                 node_id: member.peer.id,
                 lag_entries,
-                lag_time: lag_entries.map(|lag| since(end.saturating_sub(lag))),
+                lag_time: lag_entries.map(|lag| age_of_entry_after(log_end.saturating_sub(lag))),
                 last_contact: member.last_contact,
             }
         });

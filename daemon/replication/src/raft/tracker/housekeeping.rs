@@ -126,26 +126,28 @@ impl Housekeeper {
         }
     }
 
-    /// Purges the log. openraft purges when a snapshot is built, and counts only entries, however large they are. It also purges no entries
-    /// that are on their way to a follower, so a slow follower would keep the log from being purged. A follower that is behind the kept
-    /// part of the log receives a snapshot.
+    /// Purges the log to its limits in entries and in bytes, but never beyond the snapshot. openraft's own purge does not suffice: it
+    /// counts only entries, however large they are, and keeps those that are on their way to a slow follower. A follower that is behind the
+    /// kept part of the log receives a snapshot.
     async fn purge_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &StorageUsage) {
-        let covered = now.snapshot.map_or(0, |id| id.index);
+        let snapshot_index = now.snapshot.map_or(0, |id| id.index);
         // Restoring a large state takes long, and afterwards the follower needs the log of that time.
         let bytes_kept = self.replica.settings.keep_bytes.max(files.state.used_bytes);
-        let is_short = self.replica.space.is_short_of_space();
-        let bytes_waited_for = if is_short { LOW_SPACE_LOG_RETAIN_BYTES.min(bytes_kept) } else { bytes_kept };
-        let waited_for = self.replica.storage.log.purge_index_to_fit(bytes_waited_for).min(covered);
-        let by_entries = covered.saturating_sub(self.replica.settings.keep_entries);
-        let upto = if is_short { covered } else { by_entries.max(waited_for) };
-        debug_assert!(upto <= covered, "the log is purged only as far as a snapshot has it");
+        let is_short_of_space = self.replica.space.is_short_of_space();
+        let bytes_for_followers =
+            if is_short_of_space { LOW_SPACE_LOG_RETAIN_BYTES.min(bytes_kept) } else { bytes_kept };
+        let by_bytes = self.replica.storage.log.purge_index_to_fit(bytes_for_followers).min(snapshot_index);
+        let by_entries = snapshot_index.saturating_sub(self.replica.settings.keep_entries);
+        let upto = if is_short_of_space { snapshot_index } else { by_entries.max(by_bytes) };
+        debug_assert!(upto <= snapshot_index, "the log is purged only as far as a snapshot has it");
         let purged = now.purged.map_or(0, |id| id.index);
         if upto > purged
             && let Err(error) = self.replica.raft.trigger().purge_log(upto).await
         {
             tracing::warn!(%error, "the log was not purged");
         }
-        self.replica.pool.set_pending_purge_index(waited_for);
-        self.replica.pool.disk_states().set_purged_index(purged.max(waited_for));
+        // Entries beyond the limit in bytes are no longer sent, so that a slow follower cannot delay their purge.
+        self.replica.pool.set_pending_purge_index(by_bytes);
+        self.replica.pool.disk_states().set_purged_index(purged.max(by_bytes));
     }
 }

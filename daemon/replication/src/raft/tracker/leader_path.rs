@@ -12,7 +12,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps the fault current until the node stops.
+/// Probes each leader in turn until the node stops. The fault is cleared when the leader changes or is lost: a new leader has another path,
+/// and a node without a leader is not ready anyway.
 pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
     let mut tick = tokio::time::interval(PROBE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -28,7 +29,7 @@ pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
     replica.tasks.stop.run_until_cancelled(rounds).await;
 }
 
-/// Probes one leader. A node that hears no leader is not ready for that reason, and a new leader has another path.
+/// Probes this leader for as long as it leads. Reports a fault once the probes have failed for [`LEADER_PATH_FAILURE_TIME`] in a row.
 async fn probe_while_leading(replica: &Replica, leader: &Peer, tick: &mut tokio::time::Interval) {
     let mut failed_for = Duration::ZERO;
     while other_leader(replica).is_some_and(|now| now.id == leader.id) {
@@ -57,6 +58,7 @@ async fn probe(replica: &Replica, leader: &Peer, is_padded: bool) -> Result<(), 
     response.map(drop).map_err(|error| unreachable_reason(&error, FORWARD_TIMEOUT))
 }
 
+/// Sets the fault, or clears it if there is no `failure`. Logs only a change.
 fn report(replica: &Replica, leader: &Peer, failure: Option<String>) {
     let name = &leader.info.name;
     let fault = failure.as_ref().map(|why| LocalFault {
@@ -64,7 +66,8 @@ fn report(replica: &Replica, leader: &Peer, failure: Option<String>) {
         cause: format!("{why}; check firewalls, name resolution and the MTU toward {}", leader.info.peer_address),
         prevents_serving: true,
     });
-    if !replica.participation.local_faults.set(LEADER_PATH, fault) {
+    let has_changed = replica.participation.local_faults.set(LEADER_PATH, fault);
+    if !has_changed {
         return;
     }
     match failure {

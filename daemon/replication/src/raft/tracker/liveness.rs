@@ -33,13 +33,13 @@ impl CoreLiveness {
     /// Returns a handle with which the supervisor checks that the raft core makes progress.
     pub(in crate::raft) fn watched_thread(&self) -> WatchedThread {
         let progress = Arc::clone(&self.progress);
-        let poked = Arc::clone(&self.probe_requested);
-        let requested = Arc::clone(&progress);
-        let poke = move || {
-            requested.count_request();
-            poked.notify_one();
+        let probe_requested = Arc::clone(&self.probe_requested);
+        let counters = Arc::clone(&progress);
+        let send_probe = move || {
+            counters.count_request();
+            probe_requested.notify_one();
         };
-        WatchedThread { progress, send_probe: Box::new(poke) }
+        WatchedThread { progress, send_probe: Box::new(send_probe) }
     }
 
     /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without a response, and a clean
@@ -68,8 +68,8 @@ impl CoreLiveness {
         self.progress.mark_exited();
     }
 
-    /// Waits until the core answers. Returns `false` if it has ended. A core that waits for the log does not hang while the log waits for
-    /// space on a full disk.
+    /// Waits until the core answers. Returns `false` if it has ended. While the log waits for space on a full disk, this records progress,
+    /// so that the supervisor does not take the core for stalled.
     async fn probe(&self) -> bool {
         let response = self.replica.raft.with_raft_state(|_| ());
         tokio::pin!(response);

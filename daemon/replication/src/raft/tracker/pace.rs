@@ -24,17 +24,18 @@ pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
             tick.tick().await;
             let is_needed = replica.claims_leadership()
                 || replica.progress_meter().oldest_entry_wait(replica.clock.now()) >= PROBE_INTERVAL;
-            let requested = if is_needed { replica.other_members() } else { Vec::new() };
-            let requested = requested
-                .into_iter()
-                .map(|peer| fetch_report(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
-            probes = join_all(requested).await.into_iter().collect();
+            let peers = if is_needed { replica.other_members() } else { Vec::new() };
+            let requests =
+                peers.into_iter().map(|peer| fetch_report(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
+            // Only the connections of this round are kept.
+            probes = join_all(requests).await.into_iter().collect();
         }
     };
     replica.tasks.stop.run_until_cancelled(rounds).await;
 }
 
-/// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
+/// Fetches and records the report of one member. For a silent or fenced member nothing is recorded, so its last report expires. Returns the
+/// member's id and the connection for the next round.
 async fn fetch_report(replica: &Replica, mut probe: HealthProbeConnection, peer: Peer) -> (u64, HealthProbeConnection) {
     // A longer round would let the reports of the other members expire.
     let limit = replica.leadership.contact_grace().clamp(PROBE_INTERVAL, PROBE_INTERVAL * 2);
@@ -48,7 +49,6 @@ async fn fetch_report(replica: &Replica, mut probe: HealthProbeConnection, peer:
             progress,
             has_space,
             misses_leader: local_faults.contains_key(LEADER_PATH),
-
             longest_wait,
             received_at: replica.clock.now(),
         };
@@ -83,7 +83,8 @@ pub(super) fn update_outpaced(replica: &Replica) {
     let now = replica.clock.now();
     let waited = replica.progress_meter().apply_wait(now);
     let is_outpaced = is_behind(replica, waited, now) || is_blocked(replica, now);
-    if !replica.progress_meter().set_outpaced(is_outpaced) {
+    let has_changed = replica.progress_meter().set_outpaced(is_outpaced);
+    if !has_changed {
         return;
     }
     if is_outpaced {

@@ -26,8 +26,9 @@ pub(super) async fn watch_peer_port(replica: Arc<Replica>) {
     replica.tasks.stop.run_until_cancelled(rounds).await;
 }
 
-/// The port is open if any voter reaches it. Returns `None` if none can be asked. One failed attempt has to suffice, because the other voters
-/// may have the same firewall.
+/// Returns whether any other voter reaches this node's port, or `None` if no voter answers. Without other voters, the port counts as open.
+/// Asks one voter first, and all of them only if that fails. One reported failure has to suffice, because the other voters may have the
+/// same firewall.
 async fn is_port_open(replica: &Replica, round: usize) -> Option<bool> {
     let voters = replica.other_voters();
     let probe = |voter| probe_via(replica, voter, replica.identity.node_id);
@@ -39,14 +40,16 @@ async fn is_port_open(replica: &Replica, round: usize) -> Option<bool> {
     (!results.is_empty()).then(|| results.contains(&true))
 }
 
-/// The node stays ready, because it serves its clients for as long as the established connections last.
+/// Sets or clears the fault, and logs only a change. The node stays ready, because it serves its clients for as long as the established
+/// connections last.
 fn report(replica: &Replica, is_open: bool) {
     let fault = (!is_open).then(|| LocalFault {
         text: "accepts no new connections from the other servers".to_owned(),
         cause: format!("check firewalls, certificates and the MTU toward {}", replica.info().peer_address),
         prevents_serving: false,
     });
-    if !replica.participation.local_faults.set(PEER_PORT_FAULT, fault) {
+    let has_changed = replica.participation.local_faults.set(PEER_PORT_FAULT, fault);
+    if !has_changed {
         return;
     }
     if is_open {

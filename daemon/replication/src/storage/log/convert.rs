@@ -29,23 +29,23 @@ pub(super) fn write_downgrade_guard(path: &Path) -> Result<(), OpenError> {
         .map_err(|error| file_error("write", &file)(io::Error::other(error)))
 }
 
-/// Moves the LMDB log into segments. The disk needs space for both.
+/// Moves the LMDB log into segments. The disk needs space for both. An unused LMDB log is only removed.
 pub(super) fn convert_lmdb_to_segments(config: &LogConfig, metrics: &StorageMetrics) -> Result<(), OpenError> {
     let path = &config.path;
-    let place = path.join("log.tmp");
+    let copy_dir = path.join("log.tmp");
     let found = lmdb::open(path, Some(metrics))?;
     let Some((reader, opened)) = found.filter(|(_, opened)| !opened.is_unused()) else { return lmdb::remove(path) };
     // An interrupted start may have left an incomplete copy.
-    remove_copy(&place)?;
-    let written = write_copy(&place, config, &reader, &opened, metrics);
+    remove_copy(&copy_dir)?;
+    let written = write_copy(&copy_dir, config, &reader, &opened, metrics);
     reader.close();
     if let Err(error) = written {
-        remove_copy(&place)?;
+        remove_copy(&copy_dir)?;
         let needed_bytes = std::fs::metadata(path.join(DATA_FILE)).map_or(0, |file| file.len());
         return Err(OpenError::ConvertLmdbLog { path: path.clone(), needed_bytes, source: Box::new(error) });
     }
-    durable::rename(&place, &segments::segments_dir(path))
-        .map_err(|error| file_error("rename", &place)(io::Error::other(error)))?;
+    durable::rename(&copy_dir, &segments::segments_dir(path))
+        .map_err(|error| file_error("rename", &copy_dir)(io::Error::other(error)))?;
     tracing::info!("the raft log was converted to segment files");
     Ok(())
 }

@@ -242,7 +242,8 @@ impl SegmentLog {
         self.is_new = false;
     }
 
-    /// Waits while the disk is full. The node is read-only long before, so this concerns only the last few bytes, such as a vote.
+    /// Writes the batch. While the disk is full, retries until there is space or the log closes. The node is read-only long before, so this
+    /// concerns only the last few bytes, such as a vote.
     fn flush(&mut self, thread: &WriterStatus) -> io::Result<()> {
         loop {
             let error = match self.log.write(&mut self.batch) {

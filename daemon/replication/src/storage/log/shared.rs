@@ -117,16 +117,17 @@ impl SharedLog {
         self.committed_index.load(Ordering::SeqCst)
     }
 
-    /// Returns the commit index if it is not written yet, as far as a log that ends with `end` on disk can prove it.
+    /// Returns the commit index that the caller must write next, if there is one. It is limited to what a log that ends with `end` on disk
+    /// can prove.
     pub(super) fn take_unwritten_commit(&self, end: Option<LogId>) -> Option<LogId> {
         let mut inner = self.lock();
         if !inner.is_commit_unwritten {
             return None;
         }
-        let written = committed_in_log(inner.committed, end);
-        // The rest waits for the transaction that writes the entries.
-        inner.is_commit_unwritten = written != inner.committed;
-        written
+        let to_write = committed_in_log(inner.committed, end);
+        // A commit index beyond `end` stays unwritten until the transaction that writes its entries.
+        inner.is_commit_unwritten = to_write != inner.committed;
+        to_write
     }
 
     pub(super) fn set_durable(&self, index: u64) {

@@ -54,7 +54,9 @@ impl LogSizes {
         for (at, mark) in self.buckets.iter().enumerate().rev() {
             bytes += mark.bytes;
             if bytes > bytes_max {
-                return self.buckets.get(at + 1).map_or(mark.first_index, |next| next.first_index).saturating_sub(1);
+                // The newest bucket is kept even if it alone exceeds the limit.
+                let first_kept = self.buckets.get(at + 1).unwrap_or(mark);
+                return first_kept.first_index.saturating_sub(1);
             }
         }
         0

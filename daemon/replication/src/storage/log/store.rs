@@ -48,14 +48,15 @@ impl LogStore {
     /// Returns the entries `[start, end)`: at least one, and at most `bytes_max` bytes. Returns `None` if the first entry is no longer in
     /// the log, nor among the last ones before a snapshot replaced it.
     pub fn entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Option<Vec<Entry>>> {
+        // The end of a log that a snapshot has replaced is tried first.
         let replaced = self.shared.lock().replaced_tail.as_ref().map(|tail| tail.range(start, end, bytes_max));
         if replaced.iter().flatten().next().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(replaced);
         }
         let reader = LogReader { shared: Arc::clone(&self.shared), payload_bytes_max: bytes_max };
         let entries = reader.read(start, end, bytes_max)?;
-        let is_whole = start >= end || entries.first().is_some_and(|entry| entry.log_id.index == start);
-        Ok(is_whole.then_some(entries))
+        let begins_at_start = start >= end || entries.first().is_some_and(|entry| entry.log_id.index == start);
+        Ok(begins_at_start.then_some(entries))
     }
 
     /// Returns the upper bound of the entries in one replication message, in bytes.
@@ -226,7 +227,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         {
             let mut inner = self.shared.lock();
-            if inner.last.is_some_and(|last| last.index < log_id.index) {
+            let is_replaced_by_snapshot = inner.last.is_some_and(|last| last.index < log_id.index);
+            if is_replaced_by_snapshot {
+                // The committed end of the log stays readable until the next purge, because it may not be archived yet.
                 let mut tail = inner.tail.take();
                 tail.truncate_after(Some(inner.last_committed_entry));
                 inner.replaced_tail = Some(tail);
@@ -280,18 +283,18 @@ impl LogReader {
         Ok(entries)
     }
 
-    /// Reads from disk like [`LogReader::read`]. Also returns whether the byte budget was not exhausted.
+    /// Reads from disk like [`LogReader::read`]. Also returns `false` if `bytes_max` cut the entries short.
     fn read_disk(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<(Vec<Entry>, bool)> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut complete = true;
-        let Some(disk) = self.shared.disk_reader.get() else { return Ok((entries, complete)) };
+        let mut has_budget_left = true;
+        let Some(disk) = self.shared.disk_reader.get() else { return Ok((entries, has_budget_left)) };
         let mut next = None;
         disk.read(start, end, &mut |entry: Entry| {
             let index = entry.log_id.index;
             assert!(next.is_none_or(|next| next == index), "log has a hole: {next:?} is missing before {index}");
             if bytes > 0 && bytes + memory_bytes(&entry) > bytes_max {
-                complete = false;
+                has_budget_left = false;
                 return ControlFlow::Break(());
             }
             bytes += memory_bytes(&entry);
@@ -299,7 +302,7 @@ impl LogReader {
             entries.push(entry);
             ControlFlow::Continue(())
         })?;
-        Ok((entries, complete))
+        Ok((entries, has_budget_left))
     }
 }
 

@@ -59,12 +59,12 @@ impl StateStore {
     /// Applies the entries of all jobs, until the node stops.
     pub(super) fn run_apply_loop(&self, mut jobs: JobReceiver) {
         self.apply_progress.bind_thread();
-        let mut ended = Instant::now();
+        let mut previous_job_ended = Instant::now();
         while let Some(items) = jobs.next() {
-            // After a pause, no further entries are expected.
-            let txn_deadline = ended + TXN_DURATION_MAX;
+            // The deadline counts from the end of the previous job, because after a pause no further entries are expected.
+            let txn_deadline = previous_job_ended + TXN_DURATION_MAX;
             let result = self.apply(PendingEntries { items, jobs: &mut jobs, txn_deadline });
-            // A node that stops applies these entries after its next start.
+            // An error is ignored if the state is closed: the node is stopping, and applies these entries after its next start.
             if let Err(error) = result
                 && !self.generations.full_disk_retrier().is_closed()
             {
@@ -72,7 +72,7 @@ impl StateStore {
                 break;
             }
             jobs.finish_job(Ok(()));
-            ended = Instant::now();
+            previous_job_ended = Instant::now();
         }
         self.apply_progress.mark_exited();
     }
@@ -231,8 +231,9 @@ impl StateStore {
         if is_damage(&error) {
             self.generations.distrust(&why);
         }
+        let is_error_delivered = jobs.finish_job(Err(io::Error::other(error)));
         // openraft takes the entries of an open transaction for applied, and would not notice the error before the next ones.
-        if !jobs.finish_job(Err(io::Error::other(error))) {
+        if !is_error_delivered {
             self.generations.distrust(&why);
         }
     }

@@ -71,13 +71,14 @@ impl JobSender {
     /// Returns a handle with which the supervisor checks that the apply thread makes progress.
     pub(super) fn watched_thread(&self) -> WatchedThread {
         let JobSender { queue, progress, .. } = self.clone();
-        let poke = move || {
+        let send_probe = move || {
             progress.count_request();
-            if queue.try_send(ApplyJob { items: ApplyItems::new(), reply: oneshot::channel().0 }).is_err() {
+            let empty_job = ApplyJob { items: ApplyItems::new(), reply: oneshot::channel().0 };
+            if queue.try_send(empty_job).is_err() {
                 progress.count_completed(1);
             }
         };
-        WatchedThread { progress: Arc::clone(&self.progress), send_probe: Box::new(poke) }
+        WatchedThread { progress: Arc::clone(&self.progress), send_probe: Box::new(send_probe) }
     }
 }
 
