@@ -55,6 +55,7 @@ impl FinishResponses {
         Ok(responses)
     }
 
+    /// Polls until no host is awaited, or until the timeout. Returns the result of the last read, which may still name awaited hosts.
     pub(crate) async fn wait_for_all(
         timeout: Duration,
         state: &MigrationState,
@@ -63,10 +64,10 @@ impl FinishResponses {
         let _busy = context.output.spinner("waiting for the hosts".to_owned());
         let end = Instant::now() + timeout;
         loop {
-            // Konsul may be restarting on this host.
-            let read = Self::read(state, &context.client).await;
-            if read.as_ref().is_ok_and(|all| all.awaited.is_empty()) || Instant::now() >= end {
-                return read;
+            // A failed read is repeated, because Konsul may be restarting on this host.
+            let latest = Self::read(state, &context.client).await;
+            if latest.as_ref().is_ok_and(|all| all.awaited.is_empty()) || Instant::now() >= end {
+                return latest;
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -233,12 +233,14 @@ impl SetupEffects for LiveSetupEffects<'_> {
     }
 }
 
-/// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
+/// Copies Consul's access control to the new cluster, and stores the state of the migration with this host as its coordinator. The
+/// coordinator keeps that copy current.
 async fn begin_migration(host: &ConsulInstallation, consul: &Client, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
     let mut record = StoredMigrationState::read_blocking(0, Duration::ZERO, konsul).await?;
     record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
         Ok(token) => Some(str_field(&token, "AccessorID").to_owned()),
+        // Access control is off.
         Err(error) if error.status() == Some(401) => None,
         Err(error) => return Err(error.into()),
     };
@@ -246,6 +248,7 @@ async fn begin_migration(host: &ConsulInstallation, consul: &Client, context: &C
         AclMirror::default().copy_to_konsul(consul, context, &DnsTokenByHost::new()).await?;
     }
     record.state.coordinator.clone_from(&host.name);
+    // Index 0 means that no state was stored yet, so this is the first run.
     if record.index == 0 {
         copy::raise_index_of_konsul(RaftStatus::read(consul).await?.last_index + RAFT_INDEX_HEADROOM, konsul).await?;
     }
@@ -256,7 +259,10 @@ async fn begin_migration(host: &ConsulInstallation, consul: &Client, context: &C
     Ok(())
 }
 
-/// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
+/// Waits until this host is in Konsul's catalog, and returns the token for the other hosts, or `None` if all have joined.
+///
+/// The token has two parts. The part for servers has one use for each server that has not joined, and is empty if there is none. The part
+/// for agents has no such limit.
 pub(crate) async fn create_join_tokens(host: &ConsulInstallation, konsul: &Client) -> anyhow::Result<Option<String>> {
     let end = Instant::now() + START_TIMEOUT;
     while !record::reports_of_current_hosts(konsul).await?.contains_key(&host.name) {
@@ -269,9 +275,10 @@ pub(crate) async fn create_join_tokens(host: &ConsulInstallation, konsul: &Clien
     if crate::import::discovery::mirror::read_member_names(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
-    let servers = raft::read_servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
-    let for_servers = if servers > 0 {
-        create_token(JoinRole::Voter, Some(u32::try_from(servers)?), konsul).await?
+    let missing_server_count =
+        raft::read_servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
+    let for_servers = if missing_server_count > 0 {
+        create_token(JoinRole::Voter, Some(u32::try_from(missing_server_count)?), konsul).await?
     } else {
         String::new()
     };

@@ -147,6 +147,7 @@ pub(crate) async fn request_attempt(
 pub(crate) async fn wait_for_hosts(state: &MigrationState, context: &Context) -> AttemptOutcome {
     let _busy = context.output.spinner("waiting until each host has taken over the ports".to_owned());
     let end = Instant::now() + PROGRESS_TIMEOUT;
+    // The placeholder stays if no report can be read in time.
     let mut outcome =
         AttemptOutcome { pause_ms: state.pause_ms, stays_behind: Vec::new(), unfinished: vec!["all hosts".to_owned()] };
     while !outcome.unfinished.is_empty() && Instant::now() < end {

@@ -150,7 +150,8 @@ impl ProblemDebouncer {
         Some(NewProblem { problem, is_flapping })
     }
 
-    /// Returns the announced problems that have been absent for long enough, each with the time since its end.
+    /// Records since when each announced problem has been absent. Returns those that have been absent for long enough, each with the time
+    /// since its end. A flapping problem has to be absent for longer.
     fn find_resolved(
         &mut self,
         present: &BTreeMap<&str, &Problem>,

@@ -82,8 +82,8 @@ impl RetryState {
         Some(&failed.error)
     }
 
-    /// Begins a pause after a failed attempt, twice as long as the last one. Returns whether there should be no further attempt to send this
-    /// message.
+    /// Records a failed attempt, and returns whether to give up this message: after a permanent failure, or too many timeouts. Any failure
+    /// but a permanent one begins a pause, which doubles each time up to a limit, or is as long as the receiver requests.
     pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
         let mut retry_delay =
             self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));

@@ -175,7 +175,8 @@ impl ProblemEntry {
         let Self { severity, comes_and_goes, details: ProblemDetails { cause, .. }, .. } = self;
         let text = self.summary();
         let again = if *comes_and_goes { ", again and again" } else { "" };
-        // Chats and mails show the local time of their reader, so the zone is named.
+        // Shows the time (`HH:MM`) within the last day, and the date before that. The zone is named, because chats and mails show the local
+        // time of their reader.
         let since = match self.since {
             Some(ms) if now_ms.saturating_sub(ms) < DAY_MS => format!(" since {} UTC", &rfc3339(ms)[11..16]),
             Some(ms) => format!(" since {}", &rfc3339(ms)[..10]),
@@ -187,8 +188,8 @@ impl ProblemEntry {
 
     fn resolution_text(&self, now_ms: u64) -> String {
         let end_ms = self.until.unwrap_or(now_ms);
-        let after = self.since.map(|since| Duration::from_millis(end_ms.saturating_sub(since)));
-        let after = after.map(|after| format!(" after {}", HumanDuration(after))).unwrap_or_default();
+        let duration = self.since.map(|since| Duration::from_millis(end_ms.saturating_sub(since)));
+        let after = duration.map(|duration| format!(" after {}", HumanDuration(duration))).unwrap_or_default();
         let (kind, name) = self.id.split_once('/').unwrap_or_default();
         let name = escape_single_line(name.as_bytes());
         match (self.ending.unwrap_or(ProblemResolution::Unknown), kind) {
@@ -290,7 +291,7 @@ impl Message {
         if shorter == *self { None } else { Some(shorter) }
     }
 
-    /// Returns the body for a webhook, and its type.
+    /// Returns the content type and the body for a webhook.
     pub(super) fn webhook_body(&self, format: WebhookFormat) -> (&'static str, String) {
         let body = match format {
             WebhookFormat::Text => return ("text/plain; charset=utf-8", self.text.clone()),

@@ -109,19 +109,19 @@ pub(crate) async fn send_test_message(settings: &Settings, context: &Context) ->
 async fn run_notifier_loop(settings: &Settings, context: &Context) -> Infallible {
     let pause = (settings.alert_delay / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     let mut notifier = Notifier::new(settings, context);
-    let mut done = notifier.check_restart_loop().await;
+    let mut round_result = notifier.check_restart_loop().await;
     loop {
-        let failed = done.err().map(|error| format!("{error:#}"));
-        if let Some(error) = &failed
-            && failed != notifier.last_error
+        let round_error = round_result.err().map(|error| format!("{error:#}"));
+        if let Some(error) = &round_error
+            && round_error != notifier.last_error
         {
             context.output.error(&format!("{error}; trying again"));
         }
-        notifier.last_error = failed;
-        // Also before the first round: while the node starts, a request would wait in the socket. If the node is then stopped, that
-        // request would start it again.
+        notifier.last_error = round_error;
+        // The pause also precedes the first poll. While the node starts, a request would wait in the socket, and would start the node again
+        // if it is then stopped.
         tokio::time::sleep(pause).await;
-        done = notifier.poll_and_notify().await;
+        round_result = notifier.poll_and_notify().await;
     }
 }
 
@@ -314,7 +314,7 @@ impl<'c> Notifier<'c> {
                 }
                 continue;
             }
-            if !self.may_send(&stored.record, node, is_sender) {
+            if !self.track_attempt_and_check_turn(&stored.record, node, is_sender) {
                 return Ok(());
             }
             if let Some(error) = self.retry.error_during_backoff(Instant::now()) {
@@ -331,8 +331,9 @@ impl<'c> Notifier<'c> {
         }
     }
 
-    /// Returns whether it is this host's turn to send the first message.
-    fn may_send(&mut self, record: &SharedNotifierState, node: &str, is_sender: bool) -> bool {
+    /// Records since when this host has known the current attempt to send the oldest message. Returns whether this host may send it now,
+    /// which depends on the host that began the attempt, if any.
+    fn track_attempt_and_check_turn(&mut self, record: &SharedNotifierState, node: &str, is_sender: bool) -> bool {
         let Some(attempt) = record.current_attempt() else { return false };
         let since = match &self.last_seen_attempt {
             Some((known, since)) if *known == attempt => *since,
@@ -380,21 +381,26 @@ impl<'c> Notifier<'c> {
         }
     }
 
-    /// Of the hosts that reach each other and send notifications, the one with the lowest id reports that there is no leader.
+    /// Describes the outage of a cluster without a leader. Of the notifying hosts that reach each other, only the one with the lowest id
+    /// reports it.
     fn leaderless_outage(&self, status: &ClusterStatus) -> ClusterCondition {
         let answering: Vec<&Member> =
             status.members.iter().filter(|member| member.state != Some(MemberState::Down)).collect();
-        let is_earlier =
+        let is_notifier_with_lower_id =
             |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying_node(&member.name);
         let node = &status.node.name;
         let reached = answering.len();
         let members = status.members.len();
-        // Members that it does not reach may have a leader.
+        // A node in a minority speaks only for itself, because the members that it does not reach may have a leader.
         let text = if reached < majority(members) {
             format!("no quorum: {node} reaches only {reached} of {members} members; writes on {node} fail")
         } else {
             format!("the cluster has no leader: writes fail; {node} reaches {reached} of {members} members")
         };
-        ClusterCondition::Outage { node: node.clone(), text, is_reported_elsewhere: answering.iter().any(is_earlier) }
+        ClusterCondition::Outage {
+            node: node.clone(),
+            text,
+            is_reported_elsewhere: answering.iter().any(is_notifier_with_lower_id),
+        }
     }
 }

@@ -102,7 +102,7 @@ impl OutageTracker {
 
     /// Records that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
     /// this happens again and again.
-    pub(super) fn record_start_and_check_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
+    pub(super) fn record_start_and_check_loop(&mut self, now: Duration, alert_delay: Duration) -> anyhow::Result<bool> {
         let (first, count) = match &self.persisted.starts {
             Some(starts) if now.saturating_sub(starts.last) <= RESTART_LOOP_INTERVAL_MAX => {
                 (starts.first, starts.count.saturating_add(1))
@@ -111,12 +111,12 @@ impl OutageTracker {
         };
         self.persisted.starts = Some(RecentStarts { first, last: now, count });
         self.save()?;
-        let is_loop = count >= RESTART_LOOP_STARTS_MIN && now.saturating_sub(first) >= after.min(ALERT_DELAY);
+        let is_loop = count >= RESTART_LOOP_STARTS_MIN && now.saturating_sub(first) >= alert_delay.min(ALERT_DELAY);
         Ok(is_loop && self.persisted.announced.is_none())
     }
 
     /// Records that there is an outage. Returns whether it is time to announce it.
-    pub(super) fn record_outage_and_check_due(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
+    pub(super) fn record_outage_and_check_due(&mut self, now: Duration, alert_delay: Duration) -> anyhow::Result<bool> {
         self.healthy_since = None;
         if self.persisted.since.is_none() {
             self.persisted.since = Some(now);
@@ -124,7 +124,7 @@ impl OutageTracker {
             self.save()?;
         }
         let lasts = now.saturating_sub(self.persisted.since.unwrap_or(now));
-        Ok(self.persisted.announced.is_none() && lasts >= after.min(ALERT_DELAY))
+        Ok(self.persisted.announced.is_none() && lasts >= alert_delay.min(ALERT_DELAY))
     }
 
     /// Records that the server works. Returns whether it has done so for long enough to end an outage.

@@ -105,11 +105,13 @@ impl ResolutionEvidence {
         }
     }
 
+    /// Returns how the problem of a service or host has ended, judged by the checks that failed when it was announced. Returns `None` if
+    /// one of them still keeps its instance from working, unless that instance is in maintenance.
     fn resolution_from_checks(&self, item: &ProblemEntry) -> Option<ProblemResolution> {
         let checks = self.checks_of_problem(&item.id);
-        let has_failed = |check: &&Check| item.failing_checks.contains(&fingerprint(check));
-        let left: Vec<&Check> = checks.into_iter().filter(has_failed).collect();
-        let critical = left.iter().filter(|check| check.status == STATUS_CRITICAL);
+        let was_failing = |check: &&Check| item.failing_checks.contains(&fingerprint(check));
+        let still_registered: Vec<&Check> = checks.into_iter().filter(was_failing).collect();
+        let critical = still_registered.iter().filter(|check| check.status == STATUS_CRITICAL);
         let mut states = critical.map(|check| self.state_of(&check.node, &check.service_id));
         if let Some(state) = states.find(|state| !state.works()) {
             return (state == InstanceState::Maintenance).then_some(ProblemResolution::Maintenance);
@@ -117,7 +119,7 @@ impl ResolutionEvidence {
         Some(match item.failing_checks.len() {
             // An older version has announced the problem.
             0 => ProblemResolution::Unknown,
-            failed if left.len() < failed => ProblemResolution::CheckRemoved,
+            announced_count if still_registered.len() < announced_count => ProblemResolution::CheckRemoved,
             _ => ProblemResolution::Recovered,
         })
     }
@@ -132,6 +134,7 @@ impl ResolutionEvidence {
         (self.state_of(&member.name, "") == InstanceState::Maintenance).then_some(ProblemResolution::Maintenance)
     }
 
+    /// Returns how the problem of a link has ended, or `None` while a server reports that the link is not up.
     fn link_resolution(&self, id: &str) -> Option<ProblemResolution> {
         let link = self.links.iter().find(|link| is_problem_about(id, &link.datacenter));
         let Some(outgoing) = link.and_then(|link| link.outgoing.as_ref()) else {

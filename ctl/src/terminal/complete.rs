@@ -98,6 +98,8 @@ fn fetch<T: serde::de::DeserializeOwned>(path: Path) -> Option<T> {
     runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, response).await }).ok()?.ok()
 }
 
+/// Returns the servers of `--server LIST` or `--server=LIST`, or the default servers without that option. Returns `None` if an address is
+/// invalid.
 fn servers_from_args(mut args: impl Iterator<Item = String>) -> Option<Vec<ServerAddress>> {
     while let Some(arg) = args.next() {
         let named = match arg.strip_prefix("--server") {

@@ -182,6 +182,7 @@ fn similar_subcommand<'c>(group: &'c Command, word: &str) -> Option<&'c str> {
     let by_distance =
         group.get_subcommands().map(|known| (damerau_levenshtein(known.get_name(), word), known.get_name()));
     let (distance, nearest) = by_distance.min()?;
+    // At most one letter in three may differ.
     (distance * 3 <= word.len()).then_some(nearest)
 }
 
@@ -204,16 +205,18 @@ fn suggest_separator(found: &str, args: &[String], whole: &Command) -> Option<St
 
 /// Suggests two dashes, or the equivalent of an option that other tools have.
 fn suggest_option(found: &str, args: &[String], whole: &Command) -> Option<String> {
-    // Consul's options have one dash, so the parser reads `-recurse` as `-r`, `-e` and so on.
+    // Finds the whole argument. Consul's options have one dash, so for `-recurse` the parser reports only `-r` as `found`.
     let typed = args.iter().find(|arg| found.starts_with('-') && arg.starts_with(found))?;
     let name = typed.trim_start_matches('-').split('=').next()?;
     // An option of Consul that has another name here.
     let name = if name == "modify-index" { "index" } else { name };
     let path = path(args, whole);
     if has_option(&path, name) {
-        return (!typed.starts_with("--")).then(|| format!("options begin with two dashes: --{name}"));
+        let has_one_dash = !typed.starts_with("--");
+        return has_one_dash.then(|| format!("options begin with two dashes: --{name}"));
     }
-    if ["cas", "index"].contains(&name) && path.iter().skip(1).map(|command| command.get_name()).eq(["kv", "put"]) {
+    let is_kv_put = path.iter().skip(1).map(|command| command.get_name()).eq(["kv", "put"]);
+    if is_kv_put && ["cas", "index"].contains(&name) {
         return Some("did you mean `konsulctl kv cas KEY VALUE --index N`?".to_owned());
     }
     let advice = OPTION_ADVICE.iter().find(|(guesses, needed, _)| guesses.contains(&name) && has_option(&path, needed));

@@ -53,6 +53,7 @@ impl DeletedPrefixes {
         if what.starts_with(Self::ALL_KEYS_TEXT) {
             return Self { escaped: vec![String::new()] };
         }
+        // Splits at each quote that no backslash escapes. Every second part is then the inside of a pair of quotes.
         let mut is_escaped = false;
         let parts = what.split(|character: char| {
             let is_delimiter = character == '"' && !is_escaped;

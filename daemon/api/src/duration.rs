@@ -90,14 +90,16 @@ fn nanos_per_unit(unit: &str) -> Option<i64> {
     })
 }
 
+/// Parses a decimal number of units of `scale` nanoseconds each, and returns nanoseconds. Digits below one nanosecond are dropped.
 fn parse_scaled_number(number: &str, scale: i64) -> Option<i64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let mut nanos = whole.checked_mul(scale)?;
     let mut place = scale;
-    for digit in fraction.bytes() {
+    for character in fraction.chars() {
+        let digit = character.to_digit(10)?;
         place /= 10;
-        nanos = nanos.checked_add(i64::from(digit.checked_sub(b'0').filter(|d| *d < 10)?) * place)?;
+        nanos = nanos.checked_add(i64::from(digit) * place)?;
     }
     Some(nanos)
 }

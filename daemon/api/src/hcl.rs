@@ -99,16 +99,17 @@ impl Parser<'_> {
         is_next
     }
 
-    /// Skips white space and comments.
+    /// Skips white space and comments, and in the lenient dialect also commas.
     fn skip_trivia(&mut self) -> Result<(), SyntaxError> {
         loop {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
                 self.offset += rest.find('\n').unwrap_or(rest.len());
             } else if let Some(inside) = rest.strip_prefix("/*") {
-                let end = inside.find("*/").map(|end| end + 2).or_else(|| rest.find("*/"));
-                let Some(end) = end else { return self.error("a comment is not closed") };
-                self.offset += end + 2;
+                // Without a later `*/`, the text `/*/` counts as a whole comment.
+                let closer_at = inside.find("*/").map(|at| "/*".len() + at).or_else(|| rest.find("*/"));
+                let Some(closer_at) = closer_at else { return self.error("a comment is not closed") };
+                self.offset += closer_at + "*/".len();
             } else if self.is_lenient && rest.starts_with(',') {
                 self.offset += 1;
             } else if let Some(first) = rest.chars().next().filter(|first| first.is_whitespace()) {
@@ -197,7 +198,11 @@ impl Parser<'_> {
             }
             elements.push(self.parse_value(depth)?);
             self.skip_trivia()?;
-            if !self.is_lenient && !self.eat(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
+            // The lenient dialect has skipped its commas as trivia. The next round handles the end of the list or of the text.
+            if self.is_lenient || self.rest().starts_with(']') || self.rest().is_empty() {
+                continue;
+            }
+            if !self.eat(",") {
                 return self.error("a comma is expected between the elements of a list");
             }
         }
@@ -273,6 +278,7 @@ impl Parser<'_> {
                     self.offset = self.text.len() - after.len();
                     return Some(character.to_owned());
                 }
+                // The character is incomplete, so another escape has to follow.
                 Err(e) if e.error_len().is_none() => rest = after.strip_prefix('\\')?,
                 Err(_) => return None,
             }
@@ -394,6 +400,7 @@ fn parse_number(word: &str) -> Option<ValueKind> {
         return Some(integer);
     }
     let number = word.parse::<f64>().ok().filter(|number| number.is_finite())?;
+    // A whole `f64` is printed without a fraction, so its text parses as an integer if it fits into one.
     match number.to_string().parse() {
         Ok(whole) => Some(ValueKind::Integer(whole)),
         Err(_has_fraction) => Some(ValueKind::Float(number)),

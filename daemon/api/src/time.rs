@@ -54,18 +54,19 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let (whole, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
     let [year, month, day] = parse_separated_numbers(date, '-')?;
     let [hours, minutes, seconds] = parse_separated_numbers(whole, ':')?;
-    let is_number = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number || hours > 23 || minutes > 59 || seconds > 60 {
+    let is_fraction_valid = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_fraction_valid || hours > 23 || minutes > 59 || seconds > 60 {
         return None;
     }
+    // Pads or cuts the fraction to three digits.
     let millis: u64 = format!("{fraction:0<3}")[..3].parse().ok()?;
     let local = ((days_from_civil(year, month, day)? * 24 + hours) * 60 + minutes) * 60 + seconds;
     let utc = if ["Z", "z"].contains(&offset) {
         local
     } else {
-        let [hours, minutes] = parse_separated_numbers(&offset[1..], ':')?;
-        let ahead = (hours * 60 + minutes) * 60;
-        if offset.starts_with('+') { local.checked_sub(ahead)? } else { local + ahead }
+        let [offset_hours, offset_minutes] = parse_separated_numbers(&offset[1..], ':')?;
+        let shift_seconds = (offset_hours * 60 + offset_minutes) * 60;
+        if offset.starts_with('+') { local.checked_sub(shift_seconds)? } else { local + shift_seconds }
     };
     Some(utc * 1_000 + millis)
 }
@@ -82,28 +83,38 @@ fn parse_separated_numbers<const COUNT: usize>(text: &str, separator: char) -> O
     numbers.try_into().ok()
 }
 
+/// The days of 400 years, after which the Gregorian calendar repeats.
+const DAYS_PER_ERA: u64 = 146_097;
+/// The days from 0000-03-01 to 1970-01-01.
+const DAYS_BEFORE_1970: u64 = 719_468;
+
 /// The inverse of [`civil_from_days`]. `None`: there is no such day, or it is before 1970.
 fn days_from_civil(year: u64, month: u64, day: u64) -> Option<u64> {
     let year_from_march = if month > 2 { year } else { year.checked_sub(1)? };
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day.checked_sub(1)?;
     let era = year_from_march / 400;
     let of_era = year_from_march % 400;
-    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year;
-    days.checked_sub(719_468).filter(|days| civil_from_days(*days) == (year, month, day))
+    let days = era * DAYS_PER_ERA + of_era * 365 + of_era / 4 - of_era / 100 + of_year;
+    days.checked_sub(DAYS_BEFORE_1970).filter(|days| civil_from_days(*days) == (year, month, day))
 }
 
 /// Returns the date that is `days` days after 1970-01-01 in the Gregorian calendar. It calculates with eras of 400 years, and with years
 /// that begin in March, so that the leap day is the last day of its year.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let since_era = days + 719_468;
-    let era = since_era / 146_097;
-    let of_era = since_era % 146_097;
-    let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    let days_since_year_0 = days + DAYS_BEFORE_1970;
+    let era = days_since_year_0 / DAYS_PER_ERA;
+    let day_of_era = days_since_year_0 % DAYS_PER_ERA;
+    // There is a leap day every 4 years, but not every 100 years, except at the end of the era.
+    let leap_days = day_of_era / 1_460 - day_of_era / 36_524 + day_of_era / 146_096;
+    let year_of_era = (day_of_era - leap_days) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    // From March on, the lengths of the months repeat every 5 months, which have 153 days.
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month = if months_since_march < 10 { months_since_march + 3 } else { months_since_march - 9 };
+    // January and February belong to the next calendar year.
+    let year = era * 400 + year_of_era + u64::from(month <= 2);
+    (year, month, day)
 }
 
 #[cfg(test)]

@@ -207,16 +207,19 @@ impl Token {
     /// Returns the text that users copy. It contains the secret: print it only for the client that requested the token.
     pub fn render(&self) -> String {
         let secret = to_base32(&self.secret.0);
-        let mark = if self.is_local_admin_only { "0" } else { "" };
+        let local_admin_mark = if self.is_local_admin_only { "0" } else { "" };
         let pinned = |prefix, ca_pin| format!("{prefix}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin));
-        let covered = match self.purpose {
+        let checksummed = match self.purpose {
             Purpose::Join { ca_pin } => pinned(JOIN_PREFIX, ca_pin),
             Purpose::Agent { ca_pin } => pinned(AGENT_PREFIX, ca_pin),
             Purpose::Link { ca_pin } => pinned(LINK_PREFIX, ca_pin),
-            Purpose::Bootstrap { node_count } => format!("{BOOTSTRAP_PREFIX}.{}.{mark}{node_count}.{secret}", self.id),
+            Purpose::Bootstrap { node_count } => {
+                format!("{BOOTSTRAP_PREFIX}.{}.{local_admin_mark}{node_count}.{secret}", self.id)
+            }
         };
-        let at = if self.contacts.is_empty() { String::new() } else { format!("@{}", self.contacts.join(",")) };
-        format!("{covered}.{}{at}", checksum_of(&covered))
+        let contacts_suffix =
+            if self.contacts.is_empty() { String::new() } else { format!("@{}", self.contacts.join(",")) };
+        format!("{checksummed}.{}{contacts_suffix}", checksum_of(&checksummed))
     }
 
     /// Returns the public id.
@@ -253,13 +256,14 @@ impl Token {
     }
 }
 
+/// Accepts a known prefix. One that differs from a known prefix only in its version number is reported as a newer version.
 fn check_prefix(kind: &str) -> Result<(), BadToken> {
     const KNOWN_PREFIXES: [&str; 4] = [JOIN_PREFIX, AGENT_PREFIX, LINK_PREFIX, BOOTSTRAP_PREFIX];
     if KNOWN_PREFIXES.contains(&kind) {
         return Ok(());
     }
-    let family = KNOWN_PREFIXES.map(|known| known.trim_end_matches(|c: char| c.is_ascii_digit()));
-    let version = family.iter().find_map(|family| kind.strip_prefix(family));
+    let families = KNOWN_PREFIXES.map(|known| known.trim_end_matches(|c: char| c.is_ascii_digit()));
+    let version = families.iter().find_map(|family| kind.strip_prefix(family));
     match version.filter(|v| !v.is_empty() && v.len() <= 4 && v.bytes().all(|b| b.is_ascii_digit())) {
         Some(version) => Err(BadToken::NewerVersion { version: format!("v{version}") }),
         None => Err(BadToken::UnknownPrefix),

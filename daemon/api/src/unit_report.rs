@@ -99,13 +99,14 @@ impl<'t> UnitReport<'t> {
         UnitReport { text, state, unit: "", key: "", cause: "" }
     }
 
-    /// Returns `None` for a text without a state, or with one that only a newer version knows.
+    /// Parses `TEXT [state=WORD unit=UNIT key=KEY cause=CAUSE]`, in which the fields after the state are optional, or the sentence of an
+    /// older host. Returns `None` for a text without a state, or with one that only a newer version knows.
     pub fn parse(line: &'t str) -> Option<UnitReport<'t>> {
-        let Some((text, values)) = line.strip_suffix(']').and_then(|line| line.rsplit_once(" [state=")) else {
+        let Some((text, bracketed)) = line.strip_suffix(']').and_then(|line| line.rsplit_once(" [state=")) else {
             return UnitReport::of_sentence(line);
         };
-        let (values, cause) = values.split_once(" cause=").unwrap_or((values, ""));
-        let mut values = values.split(' ');
+        let (before_cause, cause) = bracketed.split_once(" cause=").unwrap_or((bracketed, ""));
+        let mut values = before_cause.split(' ');
         let word = values.next()?;
         let state = UnitState::ALL.into_iter().find(|state| state.word() == word)?;
         let named = |name| values.clone().find_map(|value| value.strip_prefix(name)).unwrap_or_default();

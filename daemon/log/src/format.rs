@@ -48,6 +48,7 @@ pub(crate) enum ParsedHeader {
 }
 
 impl SegmentHeader {
+    /// The layout is the magic (8 bytes), the version (4), the checksum (4), the four fields (8 each), and zeros.
     pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut out = [0; SEGMENT_HEADER_BYTES];
         out[..8].copy_from_slice(&MAGIC);
@@ -231,13 +232,14 @@ impl<'b> Iterator for Records<'b> {
             return None;
         }
         let offset = self.batch_offset + to_u64(self.read_position);
-        let head = parse_record_header(rest).filter(|(.., body)| record_length(*body) <= rest.len());
-        let Some((kind, index, body)) = head else {
+        let head = parse_record_header(rest).filter(|(.., body_len)| record_length(*body_len) <= rest.len());
+        let Some((kind, index, body_len)) = head else {
+            // The start of the next record is unknown, so the iteration ends after this error.
             self.read_position = self.bytes.len();
             return Some(Err(UnknownRecord { offset }));
         };
-        self.read_position += record_length(body);
-        Some(Ok(Record { kind, index, body: &rest[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + body], offset }))
+        self.read_position += record_length(body_len);
+        Some(Ok(Record { kind, index, body: &rest[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + body_len], offset }))
     }
 }
 
@@ -257,6 +259,7 @@ pub(crate) fn record_length(body: usize) -> usize {
 /// Appends a record whose body `write` appends.
 pub(crate) fn put_record(out: &mut Vec<u8>, kind: RecordKind, index: u64, write: impl FnOnce(&mut Vec<u8>)) {
     let begin = out.len();
+    // The kind, three reserved bytes, and four for the length, which is filled in once the body is written.
     out.extend_from_slice(&[kind.to_byte(), 0, 0, 0, 0, 0, 0, 0]);
     out.extend_from_slice(&index.to_le_bytes());
     write(out);

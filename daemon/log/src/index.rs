@@ -219,20 +219,21 @@ impl<F> SegmentIndex<F> {
         self.segments.iter()
     }
 
-    /// The lowest index such that the entries from there on take at most about so many bytes.
+    /// Returns the lowest index such that the entries from there on take at most about `bytes_max` bytes. It counts whole runs from the
+    /// newest one backwards, and cuts the first run that does not fit at a seek point.
     pub(crate) fn first_index_within_bytes(&self, bytes_max: u64) -> u64 {
-        let mut left = bytes_max;
+        let mut bytes_left = bytes_max;
         for run in self.runs.iter().rev() {
-            let begin = run
+            let start_offset = run
                 .seek_points
                 .iter()
                 .rfind(|mark| mark.index <= run.first_index)
                 .map_or(run.end_offset, |mark| mark.offset);
-            if run.end_offset - begin <= left {
-                left -= run.end_offset - begin;
+            if run.end_offset - start_offset <= bytes_left {
+                bytes_left -= run.end_offset - start_offset;
                 continue;
             }
-            let first = run.seek_points.iter().find(|mark| run.end_offset - mark.offset <= left);
+            let first = run.seek_points.iter().find(|mark| run.end_offset - mark.offset <= bytes_left);
             return first.map_or(run.last_index + 1, |mark| mark.index);
         }
         self.runs.front().map_or(self.state.next_index, |run| run.first_index)

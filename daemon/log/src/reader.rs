@@ -132,14 +132,16 @@ impl<F: DiskFile> ReadWindow<'_, F> {
         ReadError::Damaged { segment: self.segment.number, offset }
     }
 
+    /// Returns `length` bytes of the segment at `offset`. If they are outside the window, the window first moves to `offset` and is read
+    /// from the disk.
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], ReadError> {
         let end = offset + to_u64(length);
         if end > self.segment.capacity_bytes {
             return Err(self.damage_error(offset));
         }
         if offset < self.start_offset || end > self.start_offset + to_u64(self.bytes.len()) {
-            let ahead = READ_WINDOW_BYTES.max(to_u64(length)).min(self.segment.capacity_bytes - offset);
-            self.bytes.resize(to_usize(ahead), 0);
+            let window_bytes = READ_WINDOW_BYTES.max(to_u64(length)).min(self.segment.capacity_bytes - offset);
+            self.bytes.resize(to_usize(window_bytes), 0);
             self.start_offset = offset;
             let read = self.segment.file.read_at(offset, &mut self.bytes);
             read.map_err(|source| ReadError::Disk { segment: self.segment.number, source })?;

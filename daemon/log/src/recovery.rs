@@ -244,26 +244,30 @@ impl<F: DiskFile> Replay<F> {
     }
 }
 
-/// Whether the log ends in a torn write. A batch is begun only after the one before was flushed: if a later one is valid, the
-/// invalid one was damaged afterwards.
+/// Returns whether the log ends in a torn write: the next batch was begun at `end`, or a later segment has its header. `content` is that of
+/// the segment at `end`. It also records how far each later segment is prefilled.
+///
+/// A batch is begun only after the one before was flushed. So a valid batch after `end` means damage, and is an error.
 fn has_torn_tail<F: DiskFile>(
     end: &WriteCursor<F>,
     content: &[u8],
-    above: &BTreeMap<u64, Segment<F>>,
+    later_segments: &BTreeMap<u64, Segment<F>>,
 ) -> Result<bool, OpenError> {
     if mutant::is_active(Mutant::StopsAtInvalidBatch) {
         return Ok(false);
     }
 
-    let is_begun =
+    let begins_next_batch =
         |content: &[u8]| parse_batch_header(content).is_some_and(|(_, number)| number == end.next_batch_number);
     check_no_later_batch(end, end.segment.number, content, end.offset)?;
-    let mut torn = is_begun(&content[to_usize(end.offset)..]);
-    for segment in above.values() {
-        let content = read_segment(segment)?;
-        check_no_later_batch(end, segment.number, &content, 0)?;
-        segment.set_prefilled_bytes(prefill::prefilled_end_offset(&content, 0));
-        torn |= matches!(SegmentHeader::decode(&content), ParsedHeader::Valid(header) if header.segment_number == segment.number);
+    let mut torn = begins_next_batch(&content[to_usize(end.offset)..]);
+    for segment in later_segments.values() {
+        let later_content = read_segment(segment)?;
+        check_no_later_batch(end, segment.number, &later_content, 0)?;
+        segment.set_prefilled_bytes(prefill::prefilled_end_offset(&later_content, 0));
+        // A recycled file still has the header of its earlier number.
+        let header = SegmentHeader::decode(&later_content);
+        torn |= matches!(header, ParsedHeader::Valid(header) if header.segment_number == segment.number);
     }
     Ok(torn)
 }
@@ -298,7 +302,7 @@ struct LogFiles {
 }
 
 impl LogFiles {
-    /// Removes what is not complete.
+    /// Lists the segments and the recyclable files, and removes temporary files, which are incomplete.
     fn scan_and_clean<D: Disk>(disk: &D) -> Result<LogFiles, OpenError> {
         let mut found = LogFiles { segment_numbers: Vec::new(), recyclable_names: Vec::new() };
         for name in disk.list_files().map_err(disk_error("list the files"))? {
@@ -314,7 +318,8 @@ impl LogFiles {
     }
 }
 
-/// The first segment gets its name when its first batch is durable: a log whose files hold no valid one is damaged.
+/// Creates segment 1 with one batch, which holds the state of an empty log. The file gets its name only when that batch is durable, so a
+/// log without a valid batch is known to be damaged.
 fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> io::Result<()> {
     const TEMP_FILE: &str = "first.tmp";
     let file = disk.create(TEMP_FILE)?;

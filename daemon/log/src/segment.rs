@@ -131,17 +131,16 @@ impl<F: DiskFile> SpareSegments<F> {
         ready: VecDeque<Segment<F>>,
         recyclable_names: Vec<String>,
     ) -> SpareSegments<F> {
-        let (purged, prepared_late_count, recycled_count, on_time_streak) = Default::default();
         SpareSegments {
             next_number,
             ready,
             recyclable_names,
-            purged,
-            prepared_late_count,
-            recycled_count,
+            purged: Vec::new(),
+            prepared_late_count: 0,
+            recycled_count: 0,
             is_log_closed: false,
             ready_count_target: READY_SEGMENTS_MIN,
-            on_time_streak,
+            on_time_streak: 0,
         }
     }
 
@@ -181,12 +180,15 @@ impl<F: DiskFile> SpareSegments<F> {
         }
     }
 
-    /// The segment after the one in use, with space for `length` bytes. Without one that is ready, it is made here and only
-    /// allocated: the writer fills it part by part.
+    /// Hands out the segment after the one in use, with space for `length` bytes. If none is ready, it recycles a purged one, or else
+    /// creates one. A segment created here is only allocated: the writer prefills it part by part.
     pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, AllocationError> {
         let ran_out = self.ready.is_empty();
-        if ran_out && !self.recycle_next(disk).map_err(AllocationError::from_io_error)? {
-            self.create_on_demand(disk, length)?;
+        if ran_out {
+            let has_recycled = self.recycle_next(disk).map_err(AllocationError::from_io_error)?;
+            if !has_recycled {
+                self.create_on_demand(disk, length)?;
+            }
         }
         let first = self.ready.front_mut().expect("one was there or was made");
         if first.capacity_bytes < length {
@@ -217,7 +219,7 @@ impl<F: DiskFile> SpareSegments<F> {
         Ok(())
     }
 
-    /// Gives a complete file the name of the next segment.
+    /// Renames the complete file `from` durably to the name of the next segment, and adds the segment to the ready ones.
     pub(crate) fn name<D: Disk<File = F>>(&mut self, disk: &D, from: &str, segment: Segment<F>) -> io::Result<()> {
         assert!(
             segment.number == self.next_number,
@@ -226,7 +228,7 @@ impl<F: DiskFile> SpareSegments<F> {
             self.next_number
         );
         disk.rename(from, &segment_name(self.next_number))?;
-        // Else a crash could take the name away from a file that entries were acknowledged in.
+        // Without this sync, a crash could undo the rename of a file that holds acknowledged entries.
         if !mutant::is_active(Mutant::SegmentNameNotDurable) {
             disk.sync()?;
         }
@@ -235,14 +237,14 @@ impl<F: DiskFile> SpareSegments<F> {
         Ok(())
     }
 
-    /// Makes a purged segment the next one, if there is any. Its content is not touched: nothing in it is valid under the
-    /// new number.
+    /// Makes a purged segment the next ready one, and returns whether there was any. Its content is not touched: nothing in it is valid
+    /// under the new number.
     pub(crate) fn recycle_next<D: Disk<File = F>>(&mut self, disk: &D) -> io::Result<bool> {
         let Some(name) = self.recyclable_names.last().cloned() else { return Ok(false) };
         let file = disk.open(&name)?;
         let length = file.length()?;
         let segment = Segment::new(disk, self.next_number, file, length);
-        // Only such files wait for reuse.
+        // Only fully prefilled files are kept for reuse.
         segment.set_prefilled_bytes(length);
         self.name(disk, &name, segment)?;
         self.recyclable_names.pop();
@@ -250,20 +252,20 @@ impl<F: DiskFile> SpareSegments<F> {
         Ok(true)
     }
 
-    /// A purged segment whose blocks were all written goes: into reuse, or for good. A reader that still holds it can read on:
-    /// what it reads must not be overwritten.
+    /// Keeps the file of a purged segment for reuse, or removes it if `recyclable_max` files are already kept. It is also removed if a
+    /// reader still holds the segment: the reader can go on reading a removed file, but reuse would overwrite it.
     pub(crate) fn recycle_or_remove<D: Disk<File = F>>(
         &mut self,
         disk: &D,
         segment: Arc<Segment<F>>,
-        old_max: usize,
+        recyclable_max: usize,
     ) -> io::Result<()> {
         let name = segment_name(segment.number);
         let unused = Arc::into_inner(segment).is_some() || mutant::is_active(Mutant::RecyclesHeldSegment);
-        if unused && self.recyclable_names.len() < old_max {
-            let old = name.replace(SEGMENT_SUFFIX, RECYCLABLE_SUFFIX);
-            disk.rename(&name, &old)?;
-            self.recyclable_names.push(old);
+        if unused && self.recyclable_names.len() < recyclable_max {
+            let recyclable_name = name.replace(SEGMENT_SUFFIX, RECYCLABLE_SUFFIX);
+            disk.rename(&name, &recyclable_name)?;
+            self.recyclable_names.push(recyclable_name);
             return Ok(());
         }
         disk.remove(&name)

@@ -56,7 +56,8 @@ async fn resolve_with(
     }
 }
 
-/// Ends a lookup. Returns the known addresses if it has failed.
+/// Stores the result of a lookup, and returns the addresses. If the lookup has failed, the previously known addresses are kept and
+/// returned, if there are any.
 fn remember(target: String, found: io::Result<Vec<SocketAddr>>) -> io::Result<Vec<SocketAddr>> {
     let mut names = lock(&KNOWN_NAMES);
     let known = names.remove(&target);

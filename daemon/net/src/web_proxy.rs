@@ -37,7 +37,7 @@ impl WebProxy {
     /// The arguments have the formats of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, and may be empty.
     pub fn new(for_http: &str, for_https: &str, no_proxy: &str) -> Result<WebProxy, InvalidProxy> {
         for url in [for_http, for_https].into_iter().filter(|url| !url.is_empty()) {
-            // The matcher ignores a URL that it cannot parse.
+            // The matcher silently ignores a URL that it cannot parse, so each URL is tried with a sample request.
             let parsed = Matcher::builder().all(url).build().intercept(&Uri::from_static("http://example.net"));
             if !parsed.is_some_and(|proxy| is_supported(proxy.uri())) {
                 return Err(InvalidProxy);
@@ -73,11 +73,11 @@ pub enum RequestForm {
 }
 
 impl RequestForm {
-    /// Converts a request with a whole URL.
+    /// Converts a request with a whole URL into this form, and sets its `Host` header from that URL.
     pub fn apply<B>(&self, request: Request<B>) -> Result<Request<B>, hyper::http::Error> {
         let (mut head, body) = request.into_parts();
         let authority = head.uri.authority().map_or("", |authority| authority.as_str());
-        // RFC 9110 recommends it as the first header.
+        // The map is rebuilt, because RFC 9110 recommends `Host` as the first header.
         let mut headers = HeaderMap::from_iter([(HOST, HeaderValue::from_str(authority)?)]);
         head.headers.remove(HOST);
         headers.extend(head.headers);

@@ -1,7 +1,7 @@
 //! The memory that this process may use, including the cache of its files.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Returns the memory of the machine, or the limit of a control group if that is lower. An operator can change both at any time.
 pub fn effective_bytes() -> Option<u64> {
@@ -18,22 +18,29 @@ fn parse_total_memory_bytes(meminfo: &str) -> Option<u64> {
 /// Returns the lowest memory limit of the control groups in `groups`, the content of /proc/self/cgroup, and of their parents.
 /// `MemoryHigh=` counts as a limit, because the kernel slows the process down beyond it.
 fn cgroup_limit_bytes(root: &Path, groups: &str) -> Option<u64> {
-    let limits = groups.lines().flat_map(|line| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let controllers = fields.next().unwrap_or_default();
-        let path = fields.next().unwrap_or_default();
-        let (mount, files): (_, &[&str]) = match controllers {
-            "" => (root.to_owned(), &["memory.max", "memory.high"]),
-            named if named.split(',').any(|name| name == "memory") => (root.join("memory"), &["memory.limit_in_bytes"]),
-            _ => (root.to_owned(), &[]),
-        };
-        // In a container, the path may be that of the host, which is not mounted. Then the limit is at the root.
-        let inner = mount.join(path.trim_start_matches('/'));
-        let around: Vec<_> = inner.ancestors().take_while(|dir| dir.starts_with(&mount)).map(Path::to_owned).collect();
-        around.into_iter().flat_map(move |dir| files.iter().map(move |file| dir.join(file)))
-    });
+    let files = groups.lines().flat_map(|line| limit_files(root, line));
     // "max" is not a number and means no limit.
-    limits.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+/// Returns the files that may hold a memory limit of one control group or of its parents. `line` has the form `ID:CONTROLLERS:PATH`.
+fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
+    let mut fields = line.splitn(3, ':').skip(1);
+    let controllers = fields.next().unwrap_or_default();
+    let path = fields.next().unwrap_or_default();
+    let (mount, file_names): (_, &[&str]) = match controllers {
+        // Version 2 of control groups names no controllers.
+        "" => (root.to_owned(), &["memory.max", "memory.high"]),
+        named if named.split(',').any(|name| name == "memory") => (root.join("memory"), &["memory.limit_in_bytes"]),
+        _ => return Vec::new(),
+    };
+    // In a container, the path may be that of the host, which is not mounted. Then the limit is at the root.
+    let group_dir = mount.join(path.trim_start_matches('/'));
+    let mut files = Vec::new();
+    for dir in group_dir.ancestors().take_while(|dir| dir.starts_with(&mount)) {
+        files.extend(file_names.iter().map(|name| dir.join(name)));
+    }
+    files
 }
 
 #[cfg(test)]

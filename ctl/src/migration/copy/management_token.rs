@@ -51,19 +51,20 @@ pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
     Ok(secret.map(HeaderValue::try_from).transpose()?)
 }
 
-/// Makes sure that Consul knows the migration's token, which this client sends.
+/// Creates the migration's token in Consul if it is unknown there, and waits until the server of this host accepts it. `consul` sends that
+/// token, whose secret is `secret`.
 pub(super) async fn ensure_in_consul(
     secret: &HeaderValue,
-    offered: Option<HeaderValue>,
+    operator_token: Option<HeaderValue>,
     state: &MigrationState,
     consul: &Client,
 ) -> anyhow::Result<()> {
     match consul.get::<Value>("/v1/acl/token/self").await {
-        Err(error) if error.status() == Some(403) => create_in_consul(secret, offered, state, consul).await?,
+        Err(error) if error.status() == Some(403) => create_in_consul(secret, operator_token, state, consul).await?,
         Err(error) => return Err(error.into()),
         Ok(_) => {}
     }
-    // The leader has answered so far. This request is judged by the server of this host.
+    // The leader answered the requests above. The server of this host authorizes the next one itself, and may lag behind.
     let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         match consul.get::<Value>("/v1/agent/members").await {
@@ -76,16 +77,16 @@ pub(super) async fn ensure_in_consul(
 
 async fn create_in_consul(
     secret: &HeaderValue,
-    offered: Option<HeaderValue>,
+    operator_token: Option<HeaderValue>,
     state: &MigrationState,
     consul: &Client,
 ) -> anyhow::Result<()> {
     let advice = "name a management token that Consul had at the switch with --token-file";
-    let Some(offered) = offered else { bail!("Consul does not know the migration's token; {advice}") };
+    let Some(operator_token) = operator_token else { bail!("Consul does not know the migration's token; {advice}") };
     let mut token = management_token_body();
     token["AccessorID"] = json!(state.accessor);
     token["SecretID"] = secret.to_str()?.into();
-    let as_operator = consul.recreate().with_token(Some(offered));
+    let as_operator = consul.recreate().with_token(Some(operator_token));
     match as_operator.send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await {
         Err(error) if error.status() == Some(403) => bail!("Consul refuses the token of --token-file; {advice}"),
         Err(error) => Err(error.into()),

@@ -57,6 +57,8 @@ impl<'c> CopierToConsul<'c> {
         })
     }
 
+    /// Copies access control, the catalog and the keys to Consul, and returns what stays behind. It only remembers the locked keys:
+    /// `finish_after_losses_accepted` locks them.
     async fn run_pass(&mut self) -> anyhow::Result<Losses> {
         let konsul = &self.scope.konsul.client;
         let consul = &self.consul.client;
@@ -107,6 +109,8 @@ impl ClusterCopier for CopierToConsul<'_> {
         Ok(())
     }
 
+    /// Returns the losses that are known before the copy. It also prepares the copy: it synchronizes the sessions, creates the tokens of
+    /// the hosts, and raises Consul's index.
     async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
         let scope = &self.scope;
         let konsul = &scope.konsul.client;
@@ -122,9 +126,10 @@ impl ClusterCopier for CopierToConsul<'_> {
                 ["access control: it is off in Consul, so every client may do everything".to_owned()],
             );
         }
-        let index = StoredMigrationState::read(konsul).await?.index;
-        if RaftStatus::read(consul).await?.last_index < index + RAFT_INDEX_HEADROOM / 2 {
-            keys::raise_index_of_consul(index + RAFT_INDEX_HEADROOM, consul).await?;
+        // Consul's index has to stay ahead of Konsul's. A lead of half the headroom suffices.
+        let konsul_index = StoredMigrationState::read(konsul).await?.index;
+        if RaftStatus::read(consul).await?.last_index < konsul_index + RAFT_INDEX_HEADROOM / 2 {
+            keys::raise_index_of_consul(konsul_index + RAFT_INDEX_HEADROOM, consul).await?;
         }
         Ok(losses)
     }

@@ -62,6 +62,8 @@ impl<'c> CopierToKonsul<'c> {
         }
     }
 
+    /// Copies access control, the catalog and the keys to Konsul, and returns what stays behind. Konsul's log continues at least
+    /// `index_margin` beyond the current end of Consul's.
     async fn run_pass(&mut self, consul: &Client, index_margin: u64) -> anyhow::Result<Losses> {
         let konsul = self.scope.konsul;
         let beyond = RaftStatus::read(consul).await?.last_index + index_margin;

@@ -36,7 +36,7 @@ pub(super) fn is_placeholder_permanent(host: &ConsulInstallation) -> bool {
     drop_in_path("/etc", host).exists()
 }
 
-/// Makes a reload or a restart of the unit reload Konsul.
+/// Starts Consul's unit without a process. From then on, a reload or a restart of the unit reloads Konsul.
 pub(super) async fn start_consul_placeholder(host: &ConsulInstallation) -> anyhow::Result<()> {
     let commands = format!(
         "ExecStart=+/bin/sh -c 'test -e {STARTED_BY_MIGRATION_MARKER} || exec {RELOAD_COMMAND}'\nExecReload=+{RELOAD_COMMAND}\n"
@@ -47,6 +47,7 @@ pub(super) async fn start_consul_placeholder(host: &ConsulInstallation) -> anyho
         ReadableBy::All,
     )?;
     systemctl(&["daemon-reload"]).await?;
+    // While the marker exists, `ExecStart=` skips the reload. The marker is removed even if the start fails.
     system::write_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER), "", ReadableBy::Root)?;
     let started = systemctl(&["start", "--job-mode=ignore-dependencies", &host.service.unit]).await;
     system::remove_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER))?;

@@ -174,7 +174,8 @@ impl<'h> DependencyTakeover<'h> {
         }
     }
 
-    /// The same, including the scripts that the text names.
+    /// Scans the text like `scan_text`, and then each script that it names by an absolute path. A planned copy is read in place of the file
+    /// on disk.
     fn scan_command_and_scripts(&mut self, what: &str, text: &str) {
         self.scan_text(what, text);
         for word in words_without_comments(text).into_iter().filter(|word| word.starts_with('/')) {
@@ -334,17 +335,18 @@ impl<'h> DependencyTakeover<'h> {
     }
 }
 
-async fn add_watch_user(like: &User) -> anyhow::Result<()> {
-    let gid = format!("--gid={}", like.gid);
+/// Creates the group and the user [`WATCH_USER`], unless they exist. They get the same ids and supplementary groups as `original`.
+async fn add_watch_user(original: &User) -> anyhow::Result<()> {
+    let gid = format!("--gid={}", original.gid);
     if Group::from_name(WATCH_USER)?.is_none() {
         program::run_async("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
     }
     if User::from_name(WATCH_USER)?.is_none() {
-        let groups = getgrouplist(&CString::new(like.name.as_str())?, like.gid)?;
-        let groups: Vec<String> = groups.iter().filter(|gid| **gid != like.gid).map(ToString::to_string).collect();
-        let ids = [&format!("--uid={}", like.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
+        let groups = getgrouplist(&CString::new(original.name.as_str())?, original.gid)?;
+        let groups: Vec<String> = groups.iter().filter(|gid| **gid != original.gid).map(ToString::to_string).collect();
+        let identity = [&format!("--uid={}", original.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
         let options = ["--system", "--non-unique", "--no-create-home", "--home-dir=/", "--shell=/usr/sbin/nologin"];
-        program::run_async("useradd", &[options, ids].concat()).await?;
+        program::run_async("useradd", &[options, identity].concat()).await?;
     }
     Ok(())
 }

@@ -147,7 +147,7 @@ impl ConsulInstallation {
         client_pinned_to_unit(self.service.unit.clone(), self.api, target, token)
     }
 
-    /// Returns whether Consul has started on this host. It knows a leader before its access control works.
+    /// Returns whether Consul on this host knows a leader, and its access control works. The leader is known first, so both are checked.
     pub(crate) async fn has_consul_started(&self, target: PortTarget) -> bool {
         let consul = self.consul_client(target, HeaderValue::from_static(""));
         let consul = consul.with_servers(consul.servers().to_vec(), Duration::from_secs(1));
@@ -157,6 +157,7 @@ impl ConsulInstallation {
         }
         match consul.get::<Value>("/v1/acl/token/self").await {
             Ok(_) => true,
+            // A refusal also shows that Consul has started: access control is off (401), or rejects the request (403).
             Err(error) => matches!(error.status(), Some(401 | 403)),
         }
     }

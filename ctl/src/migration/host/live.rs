@@ -67,6 +67,8 @@ impl<'h> LiveHostEffects<'h> {
         Ok(self.installation.consul_client(target, HeaderValue::from_str(&secret)?))
     }
 
+    /// Makes Consul store a snapshot, if this host is a server.
+    ///
     /// A restarted server of Consul responds while it replays its log. Without a new snapshot, it would show the state before the switch,
     /// and agents would write the tags of that time back. The later the snapshot, the less there is to replay.
     async fn snapshot_consul(&self, state: &MigrationState) -> anyhow::Result<()> {
@@ -76,7 +78,7 @@ impl<'h> LiveHostEffects<'h> {
                 .consul_client(PortTarget::ConsulSidePort, state.read_management_token(self.konsul).await?)
                 .with_stale_reads();
             RaftStatus::wait_until_applied(async || RaftStatus::read(&consul).await).await?;
-            // The server has stored it when the response begins.
+            // The body is not read, because the server has stored the snapshot when the response begins.
             consul.send_expecting_success(&ApiRequest::get("/v1/snapshot").extend_timeout(SNAPSHOT_TIMEOUT)).await?;
         }
         Ok(())

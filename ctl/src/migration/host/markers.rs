@@ -76,6 +76,7 @@ impl ConsulInstallation {
         fs::read_to_string(path).is_ok_and(|content| content == restart_marker_content(is_on_side_ports))
     }
 
+    /// Writes the file of the marker. The two markers for side ports first change other files that the move to these ports needs.
     pub(super) fn set_marker(&self, marker: Marker) -> anyhow::Result<()> {
         let content = match marker {
             Marker::ConsulObeysBlock => {
@@ -142,6 +143,7 @@ impl ConsulInstallation {
         settings
     }
 
+    /// Returns the drop-in that starts Consul with these arguments on its side ports.
     fn consul_side_port_settings(&self, arguments: &[String]) -> String {
         let mut protocols: Vec<Protocol> = self.protocols().collect();
         if !protocols.contains(&self.api.protocol) {

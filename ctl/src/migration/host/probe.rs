@@ -40,16 +40,18 @@ pub(super) struct DowntimeProbe {
 }
 
 impl DowntimeProbe {
-    /// Returns `None` if clients have no port for the API.
+    /// Starts a task that keeps sending requests, and records the longest pause between successes. Returns `None` if clients have no port
+    /// for the API.
     pub(super) fn start(ports: &[ClientPort], runtime: &Handle) -> Option<Self> {
         let port = *ports.iter().find(|port| port.protocol != Protocol::Dns)?;
-        let (observations, stats) = watch::channel(DowntimeStats::default());
+        let (stats_sender, stats) = watch::channel(DowntimeStats::default());
         let probing = async move {
-            let system = client_with_token(port, PortTarget::PortOwner, HeaderValue::from_static("anonymous"));
+            let client = client_with_token(port, PortTarget::PortOwner, HeaderValue::from_static("anonymous"));
             loop {
-                if system.get::<IgnoredAny>(CONSISTENT_READ_PATH).await.is_ok() {
-                    observations.send_modify(|seen| {
+                if client.get::<IgnoredAny>(CONSISTENT_READ_PATH).await.is_ok() {
+                    stats_sender.send_modify(|seen| {
                         seen.longest_pause = seen.longest_until_now().unwrap_or_default();
+                        // The next pause counts from the next request, which follows the sleep.
                         seen.waiting_since = Some(Instant::now() + PROBE_INTERVAL);
                     });
                 }

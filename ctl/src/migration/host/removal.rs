@@ -76,8 +76,9 @@ pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::R
     if descriptions.is_empty() { Ok(()) } else { delete_tokens_by_description(&descriptions, konsul).await }
 }
 
+/// Deletes the tokens, and then the policies, that have one of these descriptions.
 async fn delete_tokens_by_description(descriptions: &[String], konsul: &Client) -> anyhow::Result<()> {
-    for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
+    for (list, kind, id_field) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
             // Access control is off.
             Err(error) if error.status() == Some(401) => return Ok(()),
@@ -85,7 +86,7 @@ async fn delete_tokens_by_description(descriptions: &[String], konsul: &Client) 
         };
         for object in &all {
             if descriptions.iter().any(|description| description == str_field(object, "Description")) {
-                let path = format!("/v1/acl/{kind}/{}", str_field(object, id));
+                let path = format!("/v1/acl/{kind}/{}", str_field(object, id_field));
                 konsul.send_expecting_success(&ApiRequest::delete(path)).await?;
             }
         }
@@ -133,7 +134,7 @@ pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     if is_konsul_on_side_ports() {
         paths.extend(list_dir("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
-        // Older backups are those of another cluster.
+        // Only backups made since the migration's state directory was created are deleted. Older ones belong to another cluster.
         let backups = list_dir("/var/lib/konsul-backup")?;
         if let Some(began) = creation_time(&system::state_path("")) {
             paths

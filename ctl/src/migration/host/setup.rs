@@ -175,15 +175,16 @@ fn checksum_of(files: &[PlannedFile]) -> anyhow::Result<String> {
 }
 
 impl DatacenterAndTokens {
-    /// Returns `None` for a client that reaches no server.
+    /// Asks the running Consul for its datacenter, its default token and its token for DNS, which falls back to the default token. Returns
+    /// `None` for a client that reaches no server.
     async fn read(consul: &Client, documents: &[ConfigSource]) -> anyhow::Result<Option<Self>> {
-        let has_failed = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
+        let is_server_error = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
         let datacenter = match Datacenters::read(consul).await {
-            Err(error) if has_failed(&error) && !behavior::is_server(documents) => return Ok(None),
+            Err(error) if is_server_error(&error) && !behavior::is_server(documents) => return Ok(None),
             datacenters => datacenters?.local,
         };
-        let default = read_default_token(consul).await?;
-        let default_token_secret = default.as_ref().map(|token| json::str_field(token, "SecretID").to_owned());
+        let default_token = read_default_token(consul).await?;
+        let default_token_secret = default_token.as_ref().map(|token| json::str_field(token, "SecretID").to_owned());
         let dns_token = match configuration::effective_setting(documents, "acl.tokens.dns") {
             Some((secret, origin)) if behavior::has_access_control(documents) => {
                 let lookup =
@@ -191,7 +192,7 @@ impl DatacenterAndTokens {
                 let failed = |error| precondition_error(format!("look up the token for DNS in {origin}: {error}"));
                 Some(lookup.map_err(failed)?)
             }
-            Some(_) | None => default,
+            Some(_) | None => default_token,
         };
         let dns_token_accessor = dns_token.map(|token| json::str_field(&token, "AccessorID").to_owned());
         Ok(Some(Self { datacenter, default_token_secret, dns_token_accessor }))
@@ -325,6 +326,7 @@ async fn peer_addresses(
     let configured =
         configuration::effective_setting(documents, "advertise_addr").and_then(|(text, _)| text.parse().ok());
     let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
+    // Only an address of this host can be bound.
     let local_peer = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let advertised = configured
         .or_else(local_peer)
@@ -452,16 +454,19 @@ fn may_read(path: &Path, uid: u32, gid: u32) -> anyhow::Result<bool> {
     Ok(test.context("run setpriv")?.status.success())
 }
 
-/// Lets a watch use HTTPS on its own host, whose certificate need not have the local address. Its handler still verifies servers.
+/// Lets a watch use HTTPS on its own host. Verification is turned off for the watch, because the certificate need not have the local
+/// address. The handler gets the original setting back.
 fn configure_watch_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&ClientCertFiles>) {
     if let Some(ClientCertFiles { cert, key }) = identity {
         variables.insert("KONSUL_CLIENT_CERT".to_owned(), cert.display().to_string());
         variables.insert("KONSUL_CLIENT_KEY".to_owned(), key.display().to_string());
     }
-    let restored = match variables.insert(SSL_VERIFY_VARIABLE.to_owned(), "false".to_owned()) {
+    let original_setting = variables.insert(SSL_VERIFY_VARIABLE.to_owned(), "false".to_owned());
+    let restore_argument = match original_setting {
         Some(before) => format!("{SSL_VERIFY_VARIABLE}={before}"),
         None => format!("--unset={SSL_VERIFY_VARIABLE}"),
     };
-    let handler = arguments.iter().take_while(|word| *word != "--").count() + 1;
-    arguments.splice(handler..handler, ["/usr/bin/env".to_owned(), restored]);
+    // The handler's command follows `--`. It is wrapped in `env`, which restores the variable.
+    let handler_at = arguments.iter().take_while(|word| *word != "--").count() + 1;
+    arguments.splice(handler_at..handler_at, ["/usr/bin/env".to_owned(), restore_argument]);
 }

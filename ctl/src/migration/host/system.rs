@@ -40,18 +40,18 @@ pub(super) fn create_dir(dir: &Path) -> anyhow::Result<()> {
 /// Replaces a file durably, and creates its directory.
 pub(crate) fn write_file_durably(path: &Path, content: impl AsRef<[u8]>, readers: ReadableBy) -> anyhow::Result<()> {
     create_dir(file::parent_dir(path))?;
-    let mut whole = AtomicFile::create(path.to_owned())?;
-    whole.write(content.as_ref())?;
+    let mut atomic_file = AtomicFile::create(path.to_owned())?;
+    atomic_file.write(content.as_ref())?;
     let (mode, user, group) = match readers {
         ReadableBy::Root => (0o600, None, None),
         ReadableBy::User(id) => (0o600, Some(id), None),
         ReadableBy::Konsul => (0o640, None, Some(konsul_group()?.gid.as_raw())),
         ReadableBy::All => (0o644, None, None),
     };
-    let handle = whole.clone_handle()?;
-    let opened = fchown(&handle, user, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
-    opened.with_context(|| format!("set the permissions of {}", path.display()))?;
-    whole.finish()
+    let handle = atomic_file.clone_handle()?;
+    let restricted = fchown(&handle, user, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
+    restricted.with_context(|| format!("set the permissions of {}", path.display()))?;
+    atomic_file.finish()
 }
 
 /// Removes a file durably, if it exists.

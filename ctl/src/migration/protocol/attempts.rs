@@ -52,7 +52,8 @@ pub(super) async fn switch_to_konsul(mut coordinator: Coordinator<'_, impl Clust
     coordinator.commit(Step::Switched, pause_began.elapsed()).await
 }
 
-/// Keeps Consul from accepting writes, while the server of this host can still be read.
+/// Keeps Consul from accepting writes, while the server of this host can still be read. With a single server the clients end first; with
+/// several, the servers do.
 async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
     let raft = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?;

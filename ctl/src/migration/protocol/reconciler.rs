@@ -46,6 +46,8 @@ enum DesiredState {
     PausedBothOnSidePorts,
 }
 
+/// Returns what the host `name` has to run in the current step. While Consul ends, a host keeps serving until it is its turn. With a single
+/// server, the order is clients, then the server. With several, it is the other servers, the clients, then the coordinator.
 fn desired_state(state: &MigrationState, name: &str, is_server: bool) -> DesiredState {
     match state.step_of(name) {
         Step::Prepared | Step::Copying | Step::Comparing => DesiredState::ConsulServes,
@@ -315,7 +317,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         if self.host.has_marker(Marker::KonsulOnSidePorts) {
             self.host.relay_to(PortTarget::KonsulSidePort).await?;
         }
-        // It runs after a failed attempt to go back.
+        // Consul runs on side ports after a failed attempt to go back.
         if self.host.has_marker(Marker::ConsulOnSidePorts) {
             self.host.block_and_stop_consul(state.attempt).await?;
         }
@@ -355,10 +357,10 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         Ok(true)
     }
 
-    /// Returns whether Consul may restart. Its running servers do so in the order of their names, and keep their majority.
+    /// Returns whether Consul may restart on this host. A server that runs on side ports waits for its predecessors, until a timeout.
     ///
-    /// A single server waits for its clients. After its restart it knows only the members that run, and deregisters the others with their
-    /// services and sessions.
+    /// Servers restart in the order of their names, so that they keep their majority. A single server waits for its clients: after its
+    /// restart it knows only the members that run, and deregisters the rest with their services and sessions.
     async fn may_restart_consul(&self, state: &MigrationState) -> anyhow::Result<bool> {
         if !self.report.is_server || !self.host.has_marker(Marker::ConsulOnSidePorts) {
             return Ok(true);

@@ -77,6 +77,8 @@ fn mark_attempt_failed(state: &mut MigrationState, why: String) {
     state.failure = Some(why);
 }
 
+/// Runs the switch or the rollback from its first step, and sends heartbeats meanwhile. A later step means that an earlier run was
+/// interrupted. If a heartbeat finds that the attempt is over, the work is cancelled without an error.
 async fn coordinate_attempt(state: &MigrationState, cluster: &impl ClusterEffects) -> anyhow::Result<()> {
     let work = async {
         match state.step {

@@ -130,6 +130,7 @@ struct CommitCoalescer<S> {
 }
 
 impl<S: Stream<Item = AppendEntriesRequest> + Unpin> CommitCoalescer<S> {
+    /// Returns the next request to send. A request without entries is held back briefly, and is replaced if another one arrives meanwhile.
     async fn next(&mut self) -> Option<AppendEntriesRequest> {
         let mut request = self.requests.next().await?;
         if request.entries.is_empty() {
@@ -140,6 +141,7 @@ impl<S: Stream<Item = AppendEntriesRequest> + Unpin> CommitCoalescer<S> {
                 () = tokio::time::sleep(self.commit_wait) => {}
             }
         }
+        // The time since the previous entries decides how long the next request without entries is held back.
         if !request.entries.is_empty() {
             let is_busy = self.entries_sent_at.is_some_and(|at| at.elapsed() < COMMIT_PIGGYBACK_WAIT_BUSY);
             self.commit_wait = if is_busy { COMMIT_PIGGYBACK_WAIT_BUSY } else { COMMIT_PIGGYBACK_WAIT };

@@ -158,18 +158,18 @@ impl DiskStateTracker {
 
     /// Records a member's greeting, and compares it with `before`, the state of its disk that was seen before this node connected.
     /// Returns whether the disk was rolled back.
-    pub(super) fn is_rolled_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
+    pub(super) fn detect_peer_rollback(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
         // A node sends no disk state before its consensus runs.
         let Some(now) = greeting.sender_disk else { return false };
-        let is_less = before.is_some_and(|before| now < before);
+        let is_rolled_back = before.is_some_and(|before| now < before);
         self.record_log_end(node_id, now.last_log_id);
         let mut members = self.lock();
-        if is_less {
+        if is_rolled_back {
             members.rolled_back_ids.insert(node_id);
         } else {
             members.rolled_back_ids.remove(&node_id);
         }
-        is_less
+        is_rolled_back
     }
 
     /// Compares this node's disk with a state that another node saw earlier. Returns whether this disk was rolled back at any time.
@@ -285,12 +285,12 @@ mod tests {
         one.record(2, disk_state(5, 100));
         one.record(2, disk_state(5, 90));
         assert!(!two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk), "nothing is missing");
-        assert!(!one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
+        assert!(!one.detect_peer_rollback(2, one.highest_seen(2), &greeting(&two, 1)));
         index.store(99, Ordering::SeqCst);
         assert!(two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
         let why = two.own_rollback_reason().unwrap();
         assert!(why.ends_with("(one saw it at term 5, log index 100, but now it is at term 5, log index 99)"), "{why}");
-        assert!(one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
+        assert!(one.detect_peer_rollback(2, one.highest_seen(2), &greeting(&two, 1)));
         assert_eq!(one.rolled_back_members(), BTreeSet::from([2]));
         one.retain(|id| id != 2);
         assert_eq!((one.rolled_back_members(), one.highest_seen(2)), (BTreeSet::new(), None));
@@ -303,7 +303,7 @@ mod tests {
         let (before, greeting) = (one.highest_seen(2), greeting(&two, 1));
         index.store(120, Ordering::SeqCst);
         one.record(2, disk_state(5, 120));
-        assert!(!one.is_rolled_back(2, before, &greeting));
+        assert!(!one.detect_peer_rollback(2, before, &greeting));
     }
 
     #[test]
@@ -313,9 +313,9 @@ mod tests {
         one.set_indispensable_voters(BTreeSet::from([1, 2]));
         index.store(50, Ordering::SeqCst);
         assert!(!two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
-        assert!(one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)), "but the other one knows");
+        assert!(one.detect_peer_rollback(2, one.highest_seen(2), &greeting(&two, 1)), "but the other one knows");
         one.accept_rollback(2);
-        assert!(!one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
+        assert!(!one.detect_peer_rollback(2, one.highest_seen(2), &greeting(&two, 1)));
     }
 
     #[test]
@@ -349,7 +349,7 @@ mod tests {
     fn greetings_show_whether_one_of_the_given_members_has_a_newer_log() {
         let (_, two, _) = two_nodes();
         for (id, term, index) in [(1, 5, 100), (3, 5, 101), (4, 6, 90), (5, 4, 200)] {
-            two.is_rolled_back(
+            two.detect_peer_rollback(
                 id,
                 None,
                 &Greeting { sender_disk: Some(disk_state(term, index)), ..Greeting::default() },
@@ -363,7 +363,7 @@ mod tests {
     fn a_greeting_without_disk_states_detects_no_rollback() {
         let (one, two, _) = two_nodes();
         one.record(2, disk_state(5, 100));
-        assert!(!one.is_rolled_back(2, one.highest_seen(2), &Greeting::default()));
+        assert!(!one.detect_peer_rollback(2, one.highest_seen(2), &Greeting::default()));
         assert!(!two.detect_own_rollback("one", None));
     }
 }

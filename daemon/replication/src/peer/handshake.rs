@@ -298,8 +298,8 @@ impl Dialer {
         timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?
     }
 
-    /// Compares the disk states of both nodes. A leader or candidate must not rely on a disk that was rolled back, and a node with such a
-    /// disk must be neither.
+    /// Compares the disk states of both nodes, and records a rollback of either. A rollback is an error only if the purpose of the
+    /// connection relies on the disk: a leader or candidate must not rely on such a disk, and a node with one must be neither.
     fn check_disk_rollback(
         &self,
         peer: &PeerIdentity,
@@ -307,7 +307,7 @@ impl Dialer {
         purpose: ConnectionPurpose,
     ) -> Result<(), ConnectError> {
         let is_own_rolled_back = self.disk_states.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
-        let is_peer_rolled_back = self.disk_states.is_rolled_back(peer.node_id, seen, &peer.greeting);
+        let is_peer_rolled_back = self.disk_states.detect_peer_rollback(peer.node_id, seen, &peer.greeting);
         let name = match (is_own_rolled_back, is_peer_rolled_back) {
             (false, false) => return Ok(()),
             (true, _) => "this node".to_owned(),

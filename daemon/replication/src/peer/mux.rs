@@ -308,10 +308,12 @@ async fn write_calls(
     }
 }
 
-/// Enters the request into the table before it is marked as written: a caller that gives up after that finds it in the table.
+/// Adds the call to `pending` and appends its frame to `out`, unless the caller has given up. The call is added before it is marked as
+/// sent, so that a caller that gives up afterwards finds it there.
 fn register_and_encode_call(out: &mut Vec<u8>, call: QueuedCall, pending: &PendingCalls) {
     pending.lock().insert(call.id, call.reply);
-    if call.is_sent_or_cancelled.swap(true, Ordering::AcqRel) {
+    let was_cancelled = call.is_sent_or_cancelled.swap(true, Ordering::AcqRel);
+    if was_cancelled {
         pending.lock().remove(&call.id);
         return;
     }

@@ -163,6 +163,8 @@ impl SerialConnection {
         }
     }
 
+    /// Opens the connection, or goes on waiting for an attempt that an earlier call began. After the deadline, the attempt continues for
+    /// the next call.
     async fn connect(&mut self, start: Instant, deadline: Instant) -> Result<(), SerialCallError> {
         if !matches!(self.state, ConnectionState::Connecting(_)) {
             self.state = ConnectionState::Connecting(self.start_connecting());
@@ -245,6 +247,7 @@ impl OpenConnection {
                 return Err(SerialCallError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
             }
             self.last_response_id = response.id;
+            // After the response to an earlier request, another one is still due, so the silence counts from now.
             self.silent_since = (response.id < first_id).then(Instant::now);
             if response.id >= first_id {
                 return Ok(response);

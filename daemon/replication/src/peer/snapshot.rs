@@ -177,17 +177,18 @@ impl ChunkReader {
         }
     }
 
+    /// Reads exactly this many bytes. The file and the buffer move to a blocking thread, which hands them back.
     async fn read(&mut self, bytes: u64) -> Result<Vec<u8>, SendError> {
         let mut file = self.file.take().expect("the file comes back with every chunk");
         let mut chunk = std::mem::take(&mut self.spare_buffer);
-        let read = spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             chunk.clear();
-            let read = (&mut file).take(bytes).read_to_end(&mut chunk);
-            (file, chunk, read)
+            let result = (&mut file).take(bytes).read_to_end(&mut chunk);
+            (file, chunk, result)
         });
-        let (file, chunk, read) = read.await.map_err(SendError::ReadTaskEnded)?;
+        let (file, chunk, result) = task.await.map_err(SendError::ReadTaskEnded)?;
         self.file = Some(file);
-        read.map_err(|source| SendError::ReadFile { path: self.path.clone(), source })?;
+        result.map_err(|source| SendError::ReadFile { path: self.path.clone(), source })?;
         match bytes - to_u64(chunk.len()) {
             0 => Ok(chunk),
             missing => Err(SendError::FileTruncated { path: self.path.clone(), missing }),
@@ -441,12 +442,12 @@ impl ChunkWriter {
     async fn write(&mut self, chunk: Bytes) -> Result<(), ReceiveError> {
         let (mut file, mut digest) = self.file_and_hasher.take().expect("the file comes back with every chunk");
         self.written_bytes += to_u64(chunk.len());
-        let written = spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             digest.update(&chunk);
             let written = file.write_all(&chunk);
             (file, digest, written)
         });
-        let (file, digest, written) = written.await.map_err(ReceiveError::WriteTaskEnded)?;
+        let (file, digest, written) = task.await.map_err(ReceiveError::WriteTaskEnded)?;
         self.file_and_hasher = Some((file, digest));
         written.map_err(|source| ReceiveError::WriteFile { path: self.partial_file.path(), source })
     }

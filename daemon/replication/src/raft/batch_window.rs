@@ -63,10 +63,10 @@ impl BatchWindow {
         }
     }
 
-    /// Waits until as many requests wait as there were at the end of the last round, or until `timer` ends. `waiting` counts them, and takes
-    /// the lock that guards them.
+    /// Waits until as many requests are queued as at the end of the last round, or until that round's deadline. `waiting` counts the queued
+    /// requests under the lock that guards them. `timer` sleeps until the given time.
     pub(super) async fn wait<T: Future>(&self, waiting: impl Fn() -> usize, timer: impl FnOnce(Instant) -> T) {
-        // Requests that come after the next round began do not wait for its clients.
+        // The record is taken, so that requests that arrive after the next round began do not wait for the same clients.
         let last = lock(&self.last_batch).take();
         let Some(last) = last.filter(|last| last.wait_deadline > Instant::now()) else { return };
         self.awaited_requests.store(last.expected_requests, Ordering::Relaxed);

@@ -136,8 +136,8 @@ impl DiskRollbackMonitor {
         }
     }
 
-    /// Handles members that have lost entries. In a cluster of two voters, the member receives the missing entries. Any other member is
-    /// fenced.
+    /// Handles members that have lost entries. The leader fences such a member, unless it is the other one of two voters. The cluster
+    /// cannot do without that voter, so its rollback is accepted and it receives the missing entries.
     async fn handle_rolled_back_members(&self, leads: bool) {
         let disks = self.replica.pool.disk_states();
         for id in disks.rolled_back_members() {
@@ -151,11 +151,12 @@ impl DiskRollbackMonitor {
                 continue;
             }
             tracing::warn!(node = id, "the disk of the other voter was reset to an older state: the voter is updated");
-            // openraft treats a missing acknowledged entry as a defect unless this allows it.
-            if leads && !matches!(self.replica.raft.trigger().allow_next_revert(&id, true).await, Ok(Ok(()))) {
-                continue;
+            // A leader has to allow the revert first, or openraft treats the missing acknowledged entries as a defect.
+            let may_accept =
+                !leads || matches!(self.replica.raft.trigger().allow_next_revert(&id, true).await, Ok(Ok(())));
+            if may_accept {
+                disks.accept_rollback(id);
             }
-            disks.accept_rollback(id);
         }
     }
 
@@ -171,9 +172,9 @@ impl DiskRollbackMonitor {
 
     async fn broadcast(&self, seen: &DiskStatesByNode) {
         let request = Request::ShareDiskStates { disk_by_node: seen.clone() };
-        // A member that does not answer only lacks this knowledge of the disks.
         let request = &request;
         let others = self.replica.other_members().into_iter();
+        // Failures are ignored: a member that does not answer only lacks this knowledge of the disks.
         join_all(
             others
                 .map(|peer| async move { drop(self.replica.call::<IsFenced>(&peer, request, RESPONSE_TIMEOUT).await) }),

@@ -74,18 +74,21 @@ impl Greetings {
     }
 }
 
-/// Returns the role that the evidence allows at this uptime.
+/// Returns the role that the evidence allows at this uptime. A node that may not campaign yet votes once it has greeted the members. If the
+/// last greetings showed a newer log, it supports only such a log, until a waiting period has passed.
 fn election_role(evidence: &Evidence, uptime: Duration, lease: Duration) -> ElectionRole {
     let is_settled = evidence.after_majority.is_some_and(|greetings| greetings.is_settled(uptime, lease));
     if evidence.is_announced && (evidence.has_heard_leader || is_settled) {
         return ElectionRole::Candidate;
     }
-    let rounds = evidence.after_request.iter().chain(&evidence.after_majority);
-    let Some(last) = rounds.clone().max_by_key(|greetings| greetings.ended_at) else { return ElectionRole::None };
+    let greeting_rounds = evidence.after_request.iter().chain(&evidence.after_majority);
+    let Some(last) = greeting_rounds.clone().max_by_key(|greetings| greetings.ended_at) else {
+        return ElectionRole::None;
+    };
     // A period that ended before the last greetings does not count, because these may show another log.
-    let mut period_ends = rounds.filter_map(|greetings| greetings.favored_until(lease));
-    let has_waited = period_ends.any(|until| last.ended_at < until && until <= uptime);
-    ElectionRole::Voter { log_end_min: if has_waited { None } else { last.newer_log_end } }
+    let mut period_ends = greeting_rounds.filter_map(|greetings| greetings.favored_until(lease));
+    let has_period_passed = period_ends.any(|until| last.ended_at < until && until <= uptime);
+    ElectionRole::Voter { log_end_min: if has_period_passed { None } else { last.newer_log_end } }
 }
 
 /// The connections of a node that has started.

@@ -27,7 +27,8 @@ pub(super) async fn call_leader<A: PeerResponse>(replica: &Replica, leader: &Pee
     }
 }
 
-/// Repeats an attempt until it has a result, for as long as `raft.hold` allows. There is always time for one attempt.
+/// Repeats an attempt until it has a result, for as long as `raft.hold` allows. There is always time for one attempt. A draining node
+/// without a leader gives up after a failed attempt.
 pub(super) async fn retry_until_answered<T, F: Future<Output = Option<T>>>(
     replica: &Replica,
     mut attempt: impl FnMut() -> F,

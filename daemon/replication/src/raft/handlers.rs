@@ -91,11 +91,12 @@ pub async fn begin_leader_transfer<C: KonsulTypes, SM: RaftStateMachine<C>>(
     raft.trigger().transfer_leader(successor_id).await
 }
 
-/// Handles the announcement of a transfer. `flush`: how long a flush takes at present.
+/// Handles the announcement of a transfer. `flush` is how long a flush takes at present; the voters leave the successor time for its
+/// flushes.
 ///
-/// The other voters leave the successor time for its flushes. The successor campaigns when it has flushed the leader's entries, for which
-/// openraft waits only one election timeout. Trying again is as safe as a delayed message: the leader has given up its lease for the rest
-/// of its term, and openraft ignores the request once this node has another vote.
+/// The successor campaigns when it has flushed the leader's entries, but openraft waits only one election timeout for that. So the request
+/// is repeated while the log is not flushed and the election is still under way. That is as safe as a delayed message: the leader has given
+/// up its lease for the rest of its term, and openraft ignores the request once this node has another vote.
 pub async fn handle_leader_transfer<C: KonsulTypes, SM: RaftStateMachine<C>>(
     raft: &Raft<C, SM>,
     election_grace: &ElectionGrace<InstantOf<C>>,
@@ -106,7 +107,8 @@ pub async fn handle_leader_transfer<C: KonsulTypes, SM: RaftStateMachine<C>>(
     loop {
         let response = raft.handle_transfer_leader(request.clone()).await?;
         let is_behind = matches!(response, Err(TransferLeaderError::LogNotFlushed { .. }));
-        if !is_behind || election_grace.check_pre_vote_allowed().is_ok() {
+        let should_retry = is_behind && election_grace.check_pre_vote_allowed().is_err();
+        if !should_retry {
             return Ok(response);
         }
     }

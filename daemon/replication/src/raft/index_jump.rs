@@ -80,6 +80,8 @@ struct IndexJump<'c> {
 }
 
 impl IndexJump<'_> {
+    /// Loops until the applied index is at least `least`. Each round takes one step: this node becomes the leader, or jumps if it already
+    /// leads.
     async fn ensure_log_beyond(&self, least: Index, to: Index) -> Result<(), IndexJumpError> {
         let started = Instant::now();
         loop {
@@ -164,20 +166,24 @@ impl IndexJump<'_> {
         }
     }
 
-    /// Returns the votes when a majority has the snapshot. A voter that is away also gets its vote back, and receives the snapshot later.
+    /// Gives `voters` their votes back once all of them have the snapshot. After a while, a majority suffices: a voter that is away also
+    /// gets its vote back, and receives the snapshot later.
     async fn restore_voters(&self, voters: &BTreeSet<u64>) -> Result<(), IndexJumpError> {
         let started = Instant::now();
         let metrics = self.replica.raft.metrics();
         loop {
-            let now = metrics.borrow_watched().clone();
-            let log_ends = now.replication.unwrap_or_default();
-            let snapshot_index = now.snapshot.map_or(0, |id| id.index);
+            let current = metrics.borrow_watched().clone();
+            let log_ends = current.replication.unwrap_or_default();
+            let snapshot_index = current.snapshot.map_or(0, |id| id.index);
             let has_snapshot = |id: &&u64| {
-                **id == now.id || log_ends.get(*id).copied().flatten().is_some_and(|end| end.index >= snapshot_index)
+                **id == current.id
+                    || log_ends.get(*id).copied().flatten().is_some_and(|end| end.index >= snapshot_index)
             };
             let ready_count = voters.iter().filter(has_snapshot).count();
             let waited = started.elapsed();
-            if ready_count == voters.len() || (ready_count > voters.len() / 2 && waited > STEP_TIMEOUT / 4) {
+            let has_majority = ready_count > voters.len() / 2;
+            let has_waited_for_stragglers = waited > STEP_TIMEOUT / 4;
+            if ready_count == voters.len() || (has_majority && has_waited_for_stragglers) {
                 return self.set_voters(voters).await;
             }
             if waited > STEP_TIMEOUT {
@@ -220,7 +226,7 @@ impl IndexJump<'_> {
         Ok(())
     }
 
-    /// Returns the state once it includes every entry of the log.
+    /// Returns the state once it includes every entry of the log, and has this node as the only voter.
     async fn fully_applied_view(&self) -> Result<(View, crate::raft_types::StoredMembership), IndexJumpError> {
         let started = Instant::now();
         let mut log = self.replica.storage.log.clone();

@@ -69,7 +69,8 @@ impl KonsulToml {
         self.0.insert(key.to_owned(), (value.into(), origin.replace(char::is_control, " ")));
     }
 
-    /// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
+    /// Sets Consul's defaults for DNS, and its recursors. The defaults are written out, because an agent of Konsul takes an unset value
+    /// from its server, while an agent of Consul uses the default.
     fn set_dns(&mut self, documents: &[ConfigSource]) {
         self.set("dns.domain", "consul", ORIGIN_CONSUL_DEFAULT);
         self.set("dns.reverse", true, ORIGIN_CONSUL_DEFAULT);
@@ -97,7 +98,8 @@ impl KonsulToml {
         for protocol in Protocol::ALL {
             let ports = facts.ports.iter().filter(|port| port.protocol == protocol);
             let addresses: Vec<String> = ports.map(|port| port.address.to_string()).collect();
-            if protocol != Protocol::Https || !addresses.is_empty() {
+            let is_unused_https = protocol == Protocol::Https && addresses.is_empty();
+            if !is_unused_https {
                 self.set(&format!("{}.listen", protocol.name()), addresses, ORIGIN_RUNNING_CONSUL);
             }
         }
@@ -128,7 +130,7 @@ impl KonsulToml {
         for (value, _) in setting_values(documents, "node_meta") {
             let pairs = value.objects().into_iter().flatten();
             meta.extend(pairs.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())));
-            // The form of the flag.
+            // A flag on the command line gives one pair as the text `name:value`.
             meta.extend(value.as_str().map(|pair| pair.split_once(':').unwrap_or((pair, ""))));
         }
         if !meta.is_empty() {

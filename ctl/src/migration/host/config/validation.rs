@@ -43,6 +43,7 @@ pub(crate) async fn invalid_config_finding(
         }
         Err(error) => return Err(error),
     };
+    // The user does not have this file, so each line number is replaced by the name of the definition on that line.
     for (line, number) in lines.iter().zip(1..) {
         reasons = reasons.replace(&format!("services.json:{number}: "), &format!("{}: ", line.subject));
     }
@@ -56,15 +57,16 @@ struct DefinitionLine {
     subject: String,
 }
 
-/// Returns the file with the services and checks, each on a line of its own.
+/// Returns the lines of the JSON file `{"services": […], "checks": […]}`. Each definition has a line of its own, so that the line number in
+/// an error identifies it.
 fn definition_lines(documents: &[ConfigSource]) -> Vec<DefinitionLine> {
     let content = definitions::services_file_content(documents);
-    let between = |text: &str| DefinitionLine { text: text.to_owned(), subject: "a service or check".to_owned() };
+    let bracket_line = |text: &str| DefinitionLine { text: text.to_owned(), subject: "a service or check".to_owned() };
     let mut lines = Vec::new();
     for (opening, [list, kind]) in
         [(r#"{"services": ["#, ["services", "service"]), (r#"], "checks": ["#, ["checks", "check"])]
     {
-        lines.push(between(opening));
+        lines.push(bracket_line(opening));
         for (at, definition) in content[list].as_array().into_iter().flatten().enumerate() {
             let name = definition["id"].as_str().or_else(|| definition["name"].as_str()).unwrap_or("without a name");
             let subject = match last_origin(documents, [list, kind], name) {
@@ -75,7 +77,7 @@ fn definition_lines(documents: &[ConfigSource]) -> Vec<DefinitionLine> {
             lines.push(DefinitionLine { text: format!("{comma}{definition}"), subject });
         }
     }
-    lines.push(between("]}"));
+    lines.push(bracket_line("]}"));
     lines
 }
 

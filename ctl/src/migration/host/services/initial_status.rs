@@ -41,7 +41,8 @@ const CONFIG_COPIES_DIR: &str = "/run/konsul-migrate-copies";
 const NO_CONFIG_DIR_REASON: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
 
 impl ConsulUnit {
-    /// Returns the operator's first and last directory, unless a definition is outside of the directories.
+    /// Returns the operator's first and last configuration directory, provided that both are writable and that every file with a service or
+    /// check is in one of the configuration directories.
     fn first_and_last_config_dir(&self, documents: &[ConfigSource]) -> Option<[PathBuf; 2]> {
         let dirs = configuration::config_dirs(&self.arguments);
         let ends = [dirs.first()?, dirs.last()?].map(|dir| self.working_dir.join(dir));
@@ -252,8 +253,8 @@ async fn may_read_check(consul: &Client, node: &str, row: &StoredCheck) -> bool 
     consul.get::<Json>(path).await.is_ok_and(|found| found.is_object())
 }
 
-/// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
-/// Fails if Consul does not start without them either.
+/// Starts Consul without the start files once they are older than [`START_TIMEOUT`], because Consul may have refused them. That has no
+/// effect on a running Consul. If the files are already gone, this only checks that Consul has not failed.
 pub(crate) async fn fall_back_to_plain_start(host: &ConsulInstallation) -> anyhow::Result<()> {
     let written =
         host.service.temporary_config_paths().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());

@@ -112,7 +112,9 @@ impl Registration {
 }
 
 impl Registrations {
-    fn add_check(&mut self, check: &CheckState, job: Option<&Value>, rest: Registration) {
+    /// Adds a check that has a `job`, with the token and the unknown fields of `template`. A check without a job is ignored, unless it
+    /// marks a maintenance: then its reason is recorded.
+    fn add_check(&mut self, check: &CheckState, job: Option<&Value>, template: Registration) {
         let CheckState { id, name, notes, service_id, .. } = check;
         if let Some(job) = job {
             let mut body =
@@ -120,7 +122,7 @@ impl Registrations {
             for (name, value) in check_definition_fields(job) {
                 body[name] = value;
             }
-            self.by_id.insert(RegistrationId::Check(id.clone()), Registration { body, ..rest });
+            self.by_id.insert(RegistrationId::Check(id.clone()), Registration { body, ..template });
         } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
             self.maintenance_reasons.insert(service_id.clone(), notes.clone());
         }
@@ -153,8 +155,8 @@ impl Registrations {
         }
         for row in stored.checks.into_values() {
             let unknown_fields = row.unknown_fields();
-            let rest = Registration { body: Value::Null, token: Some(row.token), unknown_fields };
-            all.add_check(&row.check, row.job.as_ref(), rest);
+            let template = Registration { body: Value::Null, token: Some(row.token), unknown_fields };
+            all.add_check(&row.check, row.job.as_ref(), template);
         }
         all
     }
@@ -271,6 +273,7 @@ impl RegistrationCopier {
                 continue;
             }
             if writer.send(&subject.to_string(), token.as_deref(), &subject.register_request(body)?).await? {
+                // The registration may have reset the status of a TTL check, so its report is sent again.
                 self.sent_ttl_reports.remove(subject.id());
                 self.sent_bodies.insert(subject.clone(), body.clone());
             }

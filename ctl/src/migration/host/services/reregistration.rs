@@ -13,8 +13,11 @@ use crate::{
 use anyhow::bail;
 use serde_json::{Value, json};
 
-/// Consul stores the last report of each TTL check, but does not load it for a service of its files. That lacks its output, and also its
-/// status if the start files were not used.
+/// Sends the stored last report of each TTL check to Consul again, if the check belongs to a service in Consul's files and lacks that
+/// report.
+///
+/// Consul does not load the stored report of such a check. The check then has no output, and also loses its status if the start files were
+/// not used.
 pub(crate) async fn resend_ttl_reports(host: &ConsulInstallation) -> anyhow::Result<()> {
     let reports = StoredRegistrations::read(&host.service.data_dir)?.ttl_reports;
     if reports.is_empty() {
@@ -25,9 +28,10 @@ pub(crate) async fn resend_ttl_reports(host: &ConsulInstallation) -> anyhow::Res
         let checks: Value = consul.get("/v1/agent/checks").await?;
         for (id, report) in &reports {
             let check = &checks[id];
-            let is_lacking =
+            let is_ttl_of_service = check["ServiceID"] == service && check["Type"] == "ttl";
+            let lacks_report =
                 check["Output"] == "" && select_fields(check, &["Status", "Output"]) != report.request_body();
-            if check["ServiceID"] == service && check["Type"] == "ttl" && is_lacking {
+            if is_ttl_of_service && lacks_report {
                 let request = ApiRequest::put(Path::of_object("/v1/agent/check/update/", id));
                 consul.send_expecting_success(&request.json(&report.request_body())?).await?.bytes().await?;
             }
@@ -36,18 +40,21 @@ pub(crate) async fn resend_ttl_reports(host: &ConsulInstallation) -> anyhow::Res
     Ok(())
 }
 
+/// Registers services of Consul's files again with the tags that they have in Konsul, if clients may change these tags and Consul has other
+/// ones.
+///
 /// A restarted agent may report a check before it has read the catalog. That overwrites the tags that clients have changed there.
 pub(crate) async fn restore_tags(host: &ConsulInstallation, konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let rows = konsul_definitions(konsul).await?;
-    let running: Value = consul.get("/v1/agent/services").await?;
+    let in_consul: Value = consul.get("/v1/agent/services").await?;
     // The data directory has the tags of the other services.
-    for (id, known) in Registration::from_files(&host.service.read_config_sources()) {
+    for (id, in_file) in Registration::from_files(&host.service.read_config_sources()) {
         let Some(row) = rows.services.iter().find(|row| row.service.id == id) else { continue };
-        let differs = running[&id].is_object() && array_field(&running[&id], "Tags") != row.service.tags;
-        if row.service.enable_tag_override && differs && known.unknown_fields.is_empty() {
+        let has_other_tags = in_consul[&id].is_object() && array_field(&in_consul[&id], "Tags") != row.service.tags;
+        if row.service.enable_tag_override && has_other_tags && in_file.unknown_fields.is_empty() {
             let body = Registration::from_service(&json!(row.service)).body;
             let request = ApiRequest::put("/v1/agent/service/register").json(&body)?;
-            if let Some(why) = send_with_token(known.token.as_deref(), &request, consul).await? {
+            if let Some(why) = send_with_token(in_file.token.as_deref(), &request, consul).await? {
                 bail!("set the tags of the service {id}: {why}");
             }
         }

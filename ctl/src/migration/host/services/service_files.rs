@@ -276,7 +276,8 @@ async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
     Ok(mistakes)
 }
 
-/// Responds to the daemon's requests for a conversion.
+/// Listens for the daemon's requests to convert Consul's files again. Each connection is one request. The response is a JSON list of
+/// mistakes, which is empty if the files are not in use.
 pub(crate) async fn serve_reloads(host: &ConsulInstallation) -> anyhow::Result<Infallible> {
     system::remove_file_durably(Path::new(RELOAD_SOCKET_PATH))?;
     let listener = UnixListener::bind(RELOAD_SOCKET_PATH).with_context(|| format!("listen at {RELOAD_SOCKET_PATH}"))?;
@@ -285,9 +286,9 @@ pub(crate) async fn serve_reloads(host: &ConsulInstallation) -> anyhow::Result<I
         .with_context(|| format!("set the permissions of {RELOAD_SOCKET_PATH}"))?;
     loop {
         let (mut stream, _) = listener.accept().await.with_context(|| format!("accept at {RELOAD_SOCKET_PATH}"))?;
-        let is_due =
+        let uses_consul_files =
             host.has_marker(Marker::RegistrationsHandedOver) && !consul_placeholder::is_placeholder_permanent(host);
-        let mistakes = if is_due { reload(host).await } else { Ok(Vec::new()) };
+        let mistakes = if uses_consul_files { reload(host).await } else { Ok(Vec::new()) };
         let mistakes = mistakes.unwrap_or_else(|error| vec![format!("{error:#}")]);
         // The daemon reports a response that it does not get.
         stream.write_all(json!(mistakes).to_string().as_bytes()).await.ok();

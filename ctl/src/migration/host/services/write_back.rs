@@ -64,7 +64,8 @@ impl WriteBackPlan {
         if self.existing.by_id.get(&subject).is_some_and(|existing| existing.body == check.body) {
             return;
         }
-        if check.body.get("OSService").is_some() || (check.body.get("ScriptArgs").is_some() && !runs_scripts) {
+        let is_forbidden_script = check.body.get("ScriptArgs").is_some() && !runs_scripts;
+        if check.body.get("OSService").is_some() || is_forbidden_script {
             self.report.record_not_copied(&subject.to_string(), "this Consul does not accept a check of this type");
             self.wanted.by_id.remove(&subject);
             return;
@@ -149,6 +150,8 @@ impl WriteBackPlan {
         if let RegistrationId::Service(_) = subject {
             return known.is_unsupported_service();
         }
+        // A check was refused together with its service, or for fields of its own. If a client has removed the service since, the check
+        // counts as removed too.
         let service_id = known.owning_service_id();
         let service = self.existing.by_id.get(&service_id);
         if service.is_some_and(Registration::is_unsupported_service) {

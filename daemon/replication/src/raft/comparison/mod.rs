@@ -158,7 +158,8 @@ impl StateComparer {
         self.runs.last_result.subscribe()
     }
 
-    /// Asks every member for its status, as the leader. Returns whether a fenced member is waiting for a comparison.
+    /// Asks every member for its report, as the leader, and updates the record of which members are fenced. Returns whether a fenced member
+    /// is waiting for a comparison.
     pub async fn any_member_needs_fence_recheck(&self) -> bool {
         if self.replica.cluster_version().is_ok_and(|version| version < VERSION_OF_CHECK_POINTS) {
             return false;
@@ -166,16 +167,17 @@ impl StateComparer {
         let members = self.replica.status().members;
         let requested =
             members.iter().map(|member| async move { (member.peer.id, self.fetch_report(&member.peer).await.ok()) });
-        let report = join_all(requested).await;
+        let responses = join_all(requested).await;
         let participation = &self.replica.participation;
         participation.retain_fenced(|id| members.iter().any(|member| member.peer.id == id));
-        for (id, report) in &report {
+        let mut needs_recheck = false;
+        for (id, response) in &responses {
             // A member that does not answer keeps its last known status.
-            if let Some(report) = report {
-                participation.set_fenced(*id, report.fence.is_fenced());
-            }
+            let Some(report) = response else { continue };
+            participation.set_fenced(*id, report.fence.is_fenced());
+            needs_recheck |= report.fence == FenceStatus::WantsRecheck;
         }
-        report.iter().any(|(_, report)| report.as_ref().is_some_and(|report| report.fence == FenceStatus::WantsRecheck))
+        needs_recheck
     }
 
     /// Returns the report of a member about itself, or the reason why there is none.
@@ -270,12 +272,12 @@ impl StateComparer {
         }
     }
 
-    /// Sends the digest of the majority to every member that reported one. A member that does not answer learns it from the next
-    /// comparison.
+    /// Sends the digest of the majority to every member that reported a digest, and notes in `polled` whether the member is fenced
+    /// afterwards. A member that does not answer learns the digest from the next comparison.
     async fn send_majority_digest(&self, polled: &mut [PolledMember], verdict: &MajorityDigest) {
         debug_assert!(verdict.agreeing_voters > verdict.voter_count / 2, "only the state of a majority fences a node");
         let holders = polled.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
-        let reported = holders.map(|member| async move {
+        let deliveries = holders.map(|member| async move {
             let fenced = if member.peer.id == self.replica.identity.node_id {
                 Ok(self.apply_majority_digest(verdict).await)
             } else {
@@ -290,7 +292,7 @@ impl StateComparer {
                 }
             }
         });
-        join_all(reported).await;
+        join_all(deliveries).await;
     }
 
     fn record_result(&self, comparison: &ComparisonResult) {
@@ -334,6 +336,8 @@ impl StateComparer {
 }
 
 impl PolledMember {
+    /// Records a member's report for the check point at `index`. If the member has not reached that check point, `digest` is left
+    /// unchanged, and only the reason for a later timeout is noted.
     fn record_report(&mut self, index: Index, report: &MemberReport) {
         self.has_responded = true;
         self.fence = report.fence;

@@ -57,10 +57,13 @@ impl Membership {
         }
         let admitted = self.proposer.propose(&AdmitMember { requested_id, name: &info.name }).await;
         let node_id = admitted.map_err(|source| AdmitError::WriteAdmission { source })?.outcome;
-        tracing::info!(message_id = events::MEMBER_ADMITTED, node = node_id, name = %info.name, rpc = %info.peer_address, "a \
-                                                                                                                  node \
-                                                                                                                  was \
-                                                                                                                  admitted to the cluster");
+        tracing::info!(
+            message_id = events::MEMBER_ADMITTED,
+            node = node_id,
+            name = %info.name,
+            rpc = %info.peer_address,
+            "a node was admitted to the cluster"
+        );
         if role == JoinRole::Learner {
             self.set_permanent_learner(node_id, true)
                 .await

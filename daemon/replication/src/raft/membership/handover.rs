@@ -56,10 +56,10 @@ pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
     let mut attempts: FuturesUnordered<_> =
         voters.iter().map(|voter| reaches(replica, voter, replica.identity.node_id)).collect();
     let mut failure_count = 0;
+    // Ends as soon as the result is certain: enough voters have failed, or too few attempts remain for that.
     while failure_count < needed && failure_count + attempts.len() >= needed {
-        if let Some(Some(is_reached)) = attempts.next().await
-            && !is_reached
-        {
+        // A voter that does not answer yields `None`, which is not a failure to reach the leader.
+        if attempts.next().await.flatten() == Some(false) {
             failure_count += 1;
         }
     }
@@ -94,8 +94,10 @@ async fn find_fault_and_successor(replica: &Replica, from: &Peer) -> Option<(Lea
     Some((LeaderFault::Unreachable, successor))
 }
 
-/// Returns the successor of a leader that waits while a majority of the voters is clearly faster. An overdue write shows that before the
-/// leader is stalled. If the successor lacks the entries that wait, the transfer only ends the heartbeats, and the voters hold an election.
+/// Returns the fault and the successor if a majority of the voters is clearly faster than this leader. Voters are compared by their disks
+/// if a write of the leader is overdue, and by their progress if the leader is stalled. An overdue write shows the fault earlier.
+///
+/// If the successor lacks the entries that wait, the transfer only ends the heartbeats, and the voters hold an election.
 async fn outpacing_successor(replica: &Replica, mut successors: Vec<MemberDisk>) -> Option<(LeaderFault, Peer)> {
     if replica.overdue_write_wait().is_some_and(|waited| waited >= STALL_THRESHOLD) {
         probe_silent_via_successor(replica, &mut successors).await;

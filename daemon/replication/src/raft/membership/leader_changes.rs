@@ -224,6 +224,7 @@ impl Membership {
             let waited = started.elapsed();
             let Some(mut seen) = self.observe_as_leader()? else { return Ok(None) };
             for member in &mut seen.members {
+                // Only a response that arrived since this call began counts.
                 member.is_responsive = member.is_leader || member.silent_for.is_some_and(|silent| silent < waited);
             }
             // A member that lags gets the same time to catch up.

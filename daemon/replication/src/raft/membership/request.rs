@@ -204,6 +204,8 @@ impl Membership {
         done.unwrap_or(Err(PeerRefusal::NotLeader))
     }
 
+    /// Makes the change, and retries after a concurrent one. The outer error means that this node does not lead; the inner one is the
+    /// failure of the change itself.
     async fn change_as_leader(&self, request: &MembershipRequest) -> PeerResult<ChangeResult> {
         let Some(_permit) = self.acquire_change_permit().await else { return Err(PeerRefusal::NotLeader) };
         for _ in 0..CHANGE_ATTEMPTS_MAX {
