@@ -99,7 +99,7 @@ pub(crate) fn parse() -> Result<Args, clap::Error> {
     Ok(Args { datacenter, ..args })
 }
 
-/// `path`: the words of a command below `parent`.
+/// Adds `--datacenter` to one command below `parent`. `path` has the words of that command, separated by spaces.
 fn add_datacenter_option(parent: clap::Command, path: &str) -> clap::Command {
     if let Some((name, below)) = path.split_once(' ') {
         return parent.mut_subcommand(name, |command| add_datacenter_option(command, below));

@@ -35,33 +35,36 @@ pub(crate) async fn read_entries(directory: &ConfigDirectory, context: &Context)
         entries.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry)));
     }
     if context.client.was_acl_filtered() {
-        let unseen = directory.keys.keys().filter(|key| !entries.contains_key(*key));
-        require_permissions(&unseen.map(|key| permission_query("key", "read", key)).collect::<Vec<_>>(), context)
-            .await?;
+        // A key that was not listed is either missing in the cluster or hidden from this client.
+        let unlisted_keys = directory.keys.keys().filter(|key| !entries.contains_key(*key));
+        let read_permissions: Vec<_> = unlisted_keys.map(|key| permission_query("key", "read", key)).collect();
+        require_permissions(&read_permissions, context).await?;
     }
     Ok(entries)
 }
 
-/// Returns the files that count as differences, but are not written. `entries`: the result of [`read_entries`].
+/// Returns the files that count as differences, but are not written: those that the directory lists as such, and the stray files whose key
+/// has another value in the cluster. `entries`: the result of [`read_entries`].
 pub(crate) async fn unappliable_files(
     directory: &ConfigDirectory,
     entries: &ClusterKvEntries,
     context: &Context,
 ) -> anyhow::Result<Vec<UnappliableFile>> {
-    let mut outside = ClusterKvEntries::new();
-    // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
+    let mut entries_outside_scope = ClusterKvEntries::new();
+    // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix. `entries` lacks their keys, so they
+    // are read here.
     let is_outside_scope = |key: &&Vec<u8>| !directory.has_manifest && directory.scope.owning_prefix(key).is_none();
     for key in directory.ignored_paths_by_key.keys().filter(is_outside_scope) {
         let listed: Result<Vec<KvEntry>, ClientError> =
             context.client.list(Path::kv(key).with_flag("recurse", true)).await;
         match listed {
-            Ok(listed) => outside.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry))),
+            Ok(listed) => entries_outside_scope.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry))),
             Err(error) if error.status() == Some(403) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let strays =
-        entries.iter().chain(&outside).filter_map(|(key, entry)| directory.differing_ignored_file(key, &entry.value));
+    let all_entries = entries.iter().chain(&entries_outside_scope);
+    let strays = all_entries.filter_map(|(key, entry)| directory.differing_ignored_file(key, &entry.value));
     Ok(directory.unappliable_files.iter().cloned().chain(strays).collect())
 }
 

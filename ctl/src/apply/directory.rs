@@ -153,19 +153,25 @@ impl ConfigDirectory {
 
     /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
     pub(crate) fn differing_ignored_file(&self, key: &[u8], value: &[u8]) -> Option<UnappliableFile> {
+        // The stray item is the key's own file, or a directory above it.
         let end = segment_ends(key).find(|end| self.ignored_paths_by_key.contains_key(&key[..*end]))?;
         let (ignored_key, rest) = key.split_at(end);
         let mut path = self.ignored_paths_by_key[ignored_key].clone();
         if self.keys.contains_key(key) || self.scope.ignores(key) {
             return None;
         }
+        // Descend from a stray directory to the key's file. `rest` is empty or begins with a slash.
         for name in str::from_utf8(rest).ok()?.split('/').skip(1) {
             path.push(name);
             if name.is_empty() || name.starts_with('.') || path.is_symlink() {
                 return None;
             }
         }
-        if !path.is_file() || read_file(&path).is_ok_and(|content| without_line_end(content) == value) {
+        if !path.is_file() {
+            return None;
+        }
+        let has_same_value = read_file(&path).is_ok_and(|content| without_line_end(content) == value);
+        if has_same_value {
             return None;
         }
         Some(UnappliableFile { path, reason: "its key has another value, but only --literal writes such a file" })
@@ -208,6 +214,7 @@ impl ConfigDirectory {
         self.add_key(key, KvValue { bytes: without_line_end(content), flags: 0 }, path)
     }
 
+    /// Adds a key from the file `path`, unless the manifest ignores the key or it belongs to a lock. A duplicate is an error.
     fn add_key(&mut self, key: Vec<u8>, value: KvValue, path: &Path) -> anyhow::Result<()> {
         if self.keys.contains_key(&key) {
             bail!("{}: the directory has the key {} twice", path.display(), String::from_utf8_lossy(&key));
@@ -298,12 +305,13 @@ fn check_top_level_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| format!("read the directory {}", dir.display()))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let meant = match name.to_ascii_lowercase().replace('_', "-") {
-            lower if lower != name && (lower == "kv" || lower == "acl") => lower,
-            lower if lower.contains(MANIFEST_FILE) && !has_manifest => MANIFEST_FILE.to_owned(),
-            _ => continue,
-        };
-        bail!("{}: this name has no effect; rename it to {meant}", path.display());
+        let normalized = name.to_ascii_lowercase().replace('_', "-");
+        let is_misspelt_directory = normalized != name && (normalized == "kv" || normalized == "acl");
+        let is_misspelt_manifest = !has_manifest && normalized.contains(MANIFEST_FILE);
+        if is_misspelt_directory || is_misspelt_manifest {
+            let meant = if is_misspelt_directory { normalized.as_str() } else { MANIFEST_FILE };
+            bail!("{}: this name has no effect; rename it to {meant}", path.display());
+        }
     }
     Ok(())
 }
@@ -376,9 +384,11 @@ fn decode_bom_text(content: &[u8]) -> Option<Vec<u8>> {
     if is_binary { None } else { Some(text.into_bytes()) }
 }
 
+/// Removes the final LF or CRLF from UTF-8 text of one line. Text of several lines and binary content stay unchanged.
 fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {
     let first_end = content.iter().position(|byte| *byte == b'\n');
-    if first_end.is_some_and(|at| at + 1 == content.len()) && std::str::from_utf8(&content).is_ok() {
+    let is_one_terminated_line = first_end.is_some_and(|at| at + 1 == content.len());
+    if is_one_terminated_line && std::str::from_utf8(&content).is_ok() {
         content.pop();
         if content.last() == Some(&b'\r') {
             content.pop();

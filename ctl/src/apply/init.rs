@@ -116,7 +116,7 @@ fn give_to(owner: Owner, path: &Path) -> io::Result<()> {
 /// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the directory.
 fn check_ignore_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
     for pattern in ignore {
-        // The empty prefix contains every key.
+        // Build a scope that ignores only this pattern. Its one prefix is empty, and so contains every key.
         let manifest = extend_manifest(EMPTY_MANIFEST, &[String::new()], std::slice::from_ref(pattern))?;
         let scope = ManagedKeyScope::parse(&manifest, dir)?;
         ensure!(

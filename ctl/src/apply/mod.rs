@@ -77,10 +77,12 @@ async fn plan_external_service(
     Ok(Some(ApplyStep::Register { label: wanted.label(), stored, wanted: Box::new(wanted.clone()) }))
 }
 
-/// Returns whether the stored URL has the wanted password, or both have none. Responses mask it, so the server has to compare them.
+/// Returns whether the stored URL has the wanted password, or both have none. Responses mask a password, so the server has to compare such
+/// URLs. If the client may not request that comparison, this prints a note and returns `true`.
 async fn has_stored_password(wanted: &ExternalService, rows: &StoredRows, context: &Context) -> anyhow::Result<bool> {
     let stored = rows.definition().and_then(|stored| stored.http);
-    if !stored.as_deref().is_some_and(has_masked_password) {
+    let is_masked = stored.as_deref().is_some_and(has_masked_password);
+    if !is_masked {
         return Ok(stored == wanted.http);
     }
     let path = Path::new(VALIDATION_PATH).with_flag("compare-urls", true);

@@ -120,9 +120,10 @@ pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> V
     let mut steps = Vec::new();
     for (key, value) in &directory.keys {
         let stored = entries.get(key);
-        let is_same =
+        // A key also matches its file if it has the unconverted text, as `--literal` writes it.
+        let matches_file =
             |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values_by_key.get(key) == Some(bytes);
-        let is_current = stored.is_some_and(|stored| is_same(&stored.value) && stored.flags == value.flags);
+        let is_current = stored.is_some_and(|stored| matches_file(&stored.value) && stored.flags == value.flags);
         if !is_current {
             steps.push(ApplyStep::Put { key: key.clone(), stored: stored.cloned(), value: value.clone() });
         }

@@ -83,11 +83,11 @@ impl ManagedKeyScope {
             return false;
         }
         let fixed_start = pattern.split(['*', '?', '[']).next().unwrap_or_default();
-        if self
+        let overlaps_prefix = self
             .prefixes
             .iter()
-            .any(|prefix| prefix.starts_with(fixed_start) || fixed_start.starts_with(prefix.as_str()))
-        {
+            .any(|prefix| prefix.starts_with(fixed_start) || fixed_start.starts_with(prefix.as_str()));
+        if overlaps_prefix {
             return true;
         }
         !pattern.starts_with('/') && fs::symlink_metadata(dir.join("kv").join(pattern)).is_ok()
@@ -140,12 +140,14 @@ pub(crate) fn extend_manifest(text: &str, prefixes: &[String], ignore: &[String]
     let parse =
         |text: &str| Manifest::parse(text).map_err(anyhow::Error::msg).with_context(|| format!("read {MANIFEST_FILE}"));
     let mut text = text.to_owned();
-    let list = parse(&text)?.prefixes;
-    prepend_missing(&mut text, &list, prefixes);
+    // Each edit moves the positions of the lists, so the text is parsed again before the next one.
+    let listed_prefixes = parse(&text)?.prefixes;
+    prepend_missing(&mut text, &listed_prefixes, prefixes);
     let manifest = parse(&text)?;
     if manifest.ignore.is_none() && !ignore.is_empty() {
         // At the end, the line could belong to the table of a service.
-        text.insert_str(if manifest.external_services.is_empty() { text.len() } else { 0 }, "\nignore = []\n");
+        let position = if manifest.external_services.is_empty() { text.len() } else { 0 };
+        text.insert_str(position, "\nignore = []\n");
     }
     if let Some(list) = parse(&text)?.ignore {
         prepend_missing(&mut text, &list, ignore);

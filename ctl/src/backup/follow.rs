@@ -415,8 +415,8 @@ impl LogArchiver<'_> {
         }
     }
 
-    /// Waits until a segment is queued. If none comes for a while, checks the destination instead: a share that is mounted
-    /// again ends the problem also while no client writes.
+    /// Waits until a segment is queued. If none comes for a while, it checks the destination instead, and sets or clears `write_failure`.
+    /// So a share that is mounted again ends the failure even while no client writes.
     async fn wait_for_segment(&self) {
         let idle = self.args.segment_interval.max(RETRY_DELAY);
         if timeout(idle, self.segment_queued.notified()).await.is_ok() {
@@ -453,7 +453,9 @@ impl LogArchiver<'_> {
     /// Applies the limits to the log that this host has archived on its own disk while it led. No other host can do that.
     async fn prune_former_log(&self) -> anyhow::Result<()> {
         let LogArchiverOptions { destination, log_limits, .. } = self.args;
-        if !destination.path().is_some_and(|dir| dir.is_dir() && recognition::is_on_local_disk(dir)) {
+        let is_local_directory =
+            destination.path().is_some_and(|dir| dir.is_dir() && recognition::is_on_local_disk(dir));
+        if !is_local_directory {
             return Ok(());
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;

@@ -92,25 +92,26 @@ async fn report_if_leader_is_known(settings: BackupSettings, context: &Context) 
     Ok(has_leader(context).await? && host_settings::report(settings, context).await?)
 }
 
-/// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
+/// Returns why the host of the answering node skips this job in this destination, or `None` if it does the job. A host in a cluster that
+/// keeps its own backups always does it. In all other cases, the responsible servers do it, or the leader if there are none.
 pub(crate) async fn skip_reason(
     job: BackupOperation,
     target: &BackupLocation,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
-    if !status.members.is_empty() && BackupConf::read().keeps_own_backups() {
+    if status.members.is_empty() {
+        return skip_unless_leader(&status);
+    }
+    if BackupConf::read().keeps_own_backups() {
         return Ok(None);
     }
-    let by_leadership = skip_unless_leader(&status)?;
-    if status.members.is_empty() {
-        return Ok(by_leadership);
-    }
+    let reason_unless_leader = skip_unless_leader(&status)?;
     let writers = responsible_servers(job, &target.reported_name(), &status, &report::local_status(context).await?);
     Ok(match writers.first() {
-        None => by_leadership,
+        None => reason_unless_leader,
         Some(_) if writers.iter().any(|writer| writer.id == status.node.id) => None,
-        Some(first) if status.leader.is_some_and(|leader| leader.id == first.id) => by_leadership,
+        Some(first) if status.leader.is_some_and(|leader| leader.id == first.id) => reason_unless_leader,
         Some(first) => Some(format!("{} does it, because the leader has other settings", first.node)),
     })
 }
@@ -133,7 +134,8 @@ fn responsible_servers(
     let mut able: Vec<MemberBackupSettings> =
         reports.servers.iter().filter(|server| can_do_job(server, job, wanted, status)).cloned().collect();
     able.sort_by_key(|server| (!is_leader(status, server.id), server.id));
-    // The first one may lack the keys of the bucket. It keeps trying, which ends its failure.
+    // If the first server fails to archive the log in a bucket, it may lack the keys, so a second server joins it. The first one keeps
+    // trying, because a success ends its failure.
     let has_first_failed = able
         .first()
         .is_some_and(|first| reports.failures.iter().any(|failure| failure.kind == job && failure.node == first.node));
@@ -162,6 +164,7 @@ fn can_do_job(
     !own_copy && used.as_ref() == Some(wanted) && (is_leader(status, server.id) || is_alive(status, server.id))
 }
 
+/// Returns `None` if the answering node leads, and else the reason to skip a job. Fails if its cluster has no known leader.
 fn skip_unless_leader(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
     let name = &status.node.name;
     if status.cluster_id.is_empty() || status.members.is_empty() {
@@ -295,9 +298,12 @@ fn lost_backup_error(target: &BackupLocation, problem: &str) -> anyhow::Error {
     ExitError::with_code(Exit::DamagedArchive, text)
 }
 
+/// Returns what a test on `node` expects of the log in `location`, according to the cluster's reports. The end of the log is expected only
+/// if that node archives it there.
 fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLogRange {
     let mut gaps_reported_until = reports.restorable.as_ref().map_or(0, |period| period.from_index);
-    // Nothing brings a lost segment back. So a backup after the failed test ends the failure, and the period begins later.
+    // A lost segment cannot be recovered. So if a backup was saved after the test began to fail, the gaps before that backup count as
+    // reported.
     if let Some(saved) = &reports.on_shelf
         && let Some(failure) = reports.failure(BackupOperation::Verified)
         && failure.since < saved.time

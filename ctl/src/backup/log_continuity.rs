@@ -54,14 +54,17 @@ impl LogContinuity {
         self.files.borrow().as_ref().map(|files| files.history.clone())
     }
 
-    /// Returns whether the destination still has the files. Retention may have removed one, which only costs a new listing.
+    /// Looks for the continued files, and sets `is_broken` if one is gone. Returns `false` while that flag is set. Retention may have
+    /// removed a file, which only costs a new listing.
     pub(super) async fn is_intact(&self, output: Output) -> anyhow::Result<bool> {
         let files = self.files.borrow().clone();
         let Some(files) = files else { return Ok(!self.is_broken.get()) };
         for file in std::iter::once(files.archive).chain(files.segment) {
-            if !self.is_broken.get()
-                && !file.parse::<BackupLocation>().map_err(anyhow::Error::msg)?.exists(output).await?
-            {
+            if self.is_broken.get() {
+                break;
+            }
+            let exists = file.parse::<BackupLocation>().map_err(anyhow::Error::msg)?.exists(output).await?;
+            if !exists {
                 self.is_broken.set(true);
             }
         }
@@ -77,7 +80,7 @@ impl LogContinuity {
         is_broken
     }
 
-    /// Compares the destination with the cluster's records, and keeps the result in `health`.
+    /// Compares the destination with the cluster's records at intervals, and keeps the result in `health`.
     pub(super) async fn compare_with_records(
         &self,
         destination: &BackupLocation,
@@ -88,7 +91,9 @@ impl LogContinuity {
         loop {
             // The other parts of the command report a node or a destination that does not answer.
             drop(Box::pin(self.compare_once(destination, &mut compared_revision, health, context)).await);
-            if timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.is_ok() {
+            let has_resumed = timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.is_ok();
+            if has_resumed {
+                // Compare again, even if the records have not changed.
                 compared_revision = None;
             }
         }

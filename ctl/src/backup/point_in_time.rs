@@ -326,6 +326,7 @@ pub(crate) async fn suggest_older_archive(
 }
 
 impl PointInTimeSearch<'_> {
+    /// Replays the log on top of the first base archive that is usable for the target.
     async fn run(&self) -> anyhow::Result<RestoredState> {
         let mut damage = None;
         for base in self.backups.base_archives(self.target) {
@@ -423,25 +424,25 @@ impl PointInTimeSearch<'_> {
         daemon::run_json(&mut command)
     }
 
-    /// Copies the segments of the destination under their own names. Damaged ones are omitted, because the point in time may not need them.
-    /// Returns the last index and the error of each of these.
+    /// Copies the segments of the log into `dir`, under their own names. Damaged ones are omitted, because the point in time may not need
+    /// them. Returns the last index and the error of each damaged segment.
     async fn fetch_segments(&self, log: &SegmentChain<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
-        let mut unread = Vec::new();
+        let mut damaged_segments = Vec::new();
         let bar = self.context.output.progress_bar(Some(to_u64(log.segments.len())));
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
-        let keep = |number: usize, file: ArchiveFile| {
+        let unpack = |number: usize, file: ArchiveFile| {
             let segment = log.segments[number];
-            let damage = self.unpack_unless_damaged(segment, file, dir);
+            let outcome = self.unpack_unless_damaged(segment, file, dir);
             bar.inc(1);
-            if let Some(damage) = damage? {
+            if let Some(damage) = outcome? {
                 self.context.output.note(&damage);
-                unread.push((segment.last, damage));
+                damaged_segments.push((segment.last, damage));
             }
             Ok(())
         };
-        self.source.destination.fetch_each(&names, self.context, keep).await?;
+        self.source.destination.fetch_each(&names, self.context, unpack).await?;
         bar.finish_and_clear();
-        Ok(unread)
+        Ok(damaged_segments)
     }
 
     /// Puts a segment, or all segments of a bundle, into the directory. Returns the damage that prevents it, if any.
@@ -539,8 +540,10 @@ fn replace_segments(dir: &Path, from: u64, facts: &SegmentInfo, file: &ScratchFi
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let last = name.split('-').nth(1).and_then(|last| last.parse::<u64>().ok());
-        if !name.starts_with(NODE_SEGMENT_PREFIX) && last.is_some_and(|last| last > from) {
+        let is_from_destination = !name.starts_with(NODE_SEGMENT_PREFIX);
+        // The name of a segment from the destination begins with FIRST-LAST.
+        let last_index = name.split('-').nth(1).and_then(|last| last.parse::<u64>().ok());
+        if is_from_destination && last_index.is_some_and(|last| last > from) {
             fs::remove_file(&path)?;
         }
     }
@@ -548,7 +551,7 @@ fn replace_segments(dir: &Path, from: u64, facts: &SegmentInfo, file: &ScratchFi
     fs::copy(file.path(), to).map(drop).context("write a log segment")
 }
 
-/// Adds the name of the archive to the error, because the daemon's binary may have read a temporary file.
+/// Begins the error with the name of the archive. That replaces a leading path, because the daemon's binary may have read a temporary file.
 fn with_file_name(error: anyhow::Error, file: &str) -> anyhow::Error {
     match error.downcast::<ExitError>() {
         Ok(ExitError { exit, text }) => {

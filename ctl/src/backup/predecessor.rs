@@ -22,16 +22,17 @@ pub(crate) struct PredecessorCluster {
 impl PredecessorCluster {
     /// Returns `None` if there is no such cluster. Clusters that save to one destination at the same time are not predecessors.
     pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &BackupLocation) -> Option<Self> {
-        let times = |id: &str| -> Vec<u64> {
+        let archive_times_ms = |id: &str| -> Vec<u64> {
             archives.iter().filter(|archive| archive.cluster_id == id).map(StoredArchive::created_ms).collect()
         };
-        let began_ms = times(chosen).into_iter().min()?;
+        let began_ms = archive_times_ms(chosen).into_iter().min()?;
         let others = cluster_backups::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
         let predecessors: Vec<&str> =
-            others.filter(|id| times(id).into_iter().all(|time_ms| time_ms <= began_ms)).collect();
+            others.filter(|id| archive_times_ms(id).into_iter().all(|time_ms| time_ms <= began_ms)).collect();
         let cluster_id = match predecessors[..] {
             [] => return None,
             [only] => Some(only.to_owned()),
+            // There are several, so the operator has to choose.
             _ => None,
         };
         Some(Self { cluster_id, destination: destination.clone() })

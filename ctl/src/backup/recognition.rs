@@ -210,7 +210,7 @@ impl DestinationRecords {
         Ok(archives)
     }
 
-    /// Returns the problem, if these archives lack the required backup.
+    /// Returns the required backup and a description of the problem, unless one of these archives proves the destination.
     fn describe_missing(&self, archives: &[StoredArchive]) -> Option<(HostBackup, String)> {
         let missing = self.required()?;
         let proving_indexes = self.proving_indexes();
@@ -218,6 +218,7 @@ impl DestinationRecords {
             return None;
         }
         let HostBackup { node, index, time, .. } = &missing;
+        // The message continues each advice with "run COMMAND".
         let advice = if let Some(damaged) = archives.iter().find(|archive| archive.index == *index) {
             format!("{} is damaged. Remove it, then", damaged.file)
         } else if missing.on_local_disk && !self.is_on_local_disk {
@@ -247,7 +248,7 @@ impl DestinationRecords {
             listed => listed?,
         };
         let Some((missing, problem)) = self.describe_missing(&archives) else { return Ok(None) };
-        // Retention may have removed it since the records were read. It reports that first.
+        // Retention may have removed the backup since the records were read. It reports a removal beforehand, so fresh records show that.
         let was_removed = self.reports.saved_by_host.contains(&missing)
             && !report::local_status(context).await?.saved_by_host.contains(&missing);
         Ok(if was_removed { None } else { Some(problem) })
@@ -260,7 +261,8 @@ impl DestinationRecords {
             let dir = dir.display();
             return Ok(Some(format!("this user may not write {dir}; on a share, it needs the same id on all servers")));
         }
-        // A server that has never had the mount finds all of its backups below the mount point.
+        // This host has a share here, but the last backup went to a local disk. The server that saved it may lack the mount. That server
+        // cannot notice it, because it finds all of its backups below the mount point.
         if !self.is_on_local_disk && self.expected().next().is_some_and(|last| last.on_local_disk) {
             return self.find_missing_backup(context).await;
         }

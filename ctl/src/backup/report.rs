@@ -17,7 +17,8 @@ pub(crate) async fn send_success(report: &BackupReport, context: &Context) -> an
         if !is_second_copy {
             return send(report, context).await;
         }
-        // Other hosts do not look for the newest archive here, and their failures continue.
+        // Other hosts do not look for the newest archive in a second copy, so its success must not end their failures. Only this host's
+        // failure is cleared.
         send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
         clear_failure(report.kind, context).await
     };

@@ -142,7 +142,7 @@ pub(crate) async fn save_archive(
     done
 }
 
-/// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
+/// Prints the mistakes in this host's settings. They stop no backup. A scheduled backup also reports them to the node.
 async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValidator, context: &Context) {
     if save.recipients.is_unspecified() && BackupConf::read().is_unreadable() {
         context.output.warn(&format!("Note: this user may not read {CONF_PATH}, so the archive is not encrypted"));
@@ -151,8 +151,12 @@ async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValid
     for mistake in &mistakes {
         context.output.warn(&format!("{CONF_PATH}: {mistake}"));
     }
-    if save.scheduled
-        && let Err(error) = report::set_failure_causes(BackupOperation::Settings, &mistakes, context).await
+    if !save.scheduled {
+        return;
+    }
+    // An empty list is reported too, because it clears earlier mistakes.
+    let reported = report::set_failure_causes(BackupOperation::Settings, &mistakes, context).await;
+    if let Err(error) = reported
         && !mistakes.is_empty()
     {
         context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
@@ -230,7 +234,8 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     Ok(JobOutcome::Done(saved))
 }
 
-/// Reports this host's settings, and returns the reason if another host saves the scheduled backup.
+/// Reports this host's settings, and returns the reason if this host skips the scheduled backup. A host that skips it still checks whether
+/// the servers share the destination, and reports that.
 async fn report_and_find_skip_reason(
     target: &BackupLocation,
     recipients: &Recipients,

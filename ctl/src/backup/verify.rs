@@ -37,6 +37,7 @@ pub(crate) async fn verify_archive(verify: &VerifyOptions, context: &Context) ->
 async fn try_verify(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
     let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
     let stored = file.fetch(context).await?;
+    // An encrypted file has no known format. Any other unknown file fails the test restore, before this value is used.
     let is_encrypted = stored.format().is_err();
     let verified =
         test_restore(&stored.decrypted(&verify.decryption_key)?, verify.scratch_dir.as_deref(), &verify.konsuld)?;

@@ -121,7 +121,8 @@ impl EnvFileReader<'_> {
         value
     }
 
-    /// Appends the text up to the closing quote. Returns whether there is one.
+    /// Appends the text up to the closing quote, and returns whether there is one. As in a shell, a backslash escapes only within double
+    /// quotes.
     fn read_quoted(&mut self, quote: u8, value: &mut Vec<u8>) -> bool {
         while let Some(byte) = self.next_byte() {
             match byte {
@@ -141,6 +142,7 @@ impl EnvFileReader<'_> {
 /// Splits a value into the arguments that `$NAME` becomes in the command line of a unit.
 pub(crate) fn split_arguments(value: &str) -> Vec<String> {
     let mut words = Vec::new();
+    // `None` between words. An empty pair of quotes is a word, too.
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut characters = value.chars();

@@ -30,8 +30,8 @@ pub(crate) fn allow_replacement(path: PathBuf) {
     REPLACEMENT_PATH.get_or_init(|| path);
 }
 
-/// Switches to the token in that file, and returns whether it is another one. Callers do this only when the present token has failed, so a
-/// wrong file does not end what works.
+/// Switches to the token in the replacement file, if that is a valid token other than the present one. Returns whether it has switched.
+/// Callers do this only when the present token has failed, so that a wrong file does not replace a working token.
 pub(crate) fn reread() -> bool {
     let Some(text) = REPLACEMENT_PATH.get().and_then(|path| file::read_any_encoding(path).ok()) else { return false };
     let Ok(mut found) = HeaderValue::from_str(text.trim()) else { return false };

@@ -99,6 +99,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
+    /// Writes to the stream. Once the server has closed the connection, it stores that error and discards all further bytes.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.write_error.is_none() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, buf)) {

@@ -296,9 +296,15 @@ impl Client {
         Ok(())
     }
 
+    /// Refuses any method but GET if the server `at` is a Consul agent, unless the command line names it or it is a Unix socket.
     async fn check_not_consul(&self, at: usize, method: &Method) -> Result<(), ClientError> {
         let is_meant = self.source == AddressOrigin::Flag || matches!(self.servers[at], ServerAddress::Unix(_));
-        if is_meant || !self.is_consul(at).await || method == Method::GET {
+        if is_meant {
+            return Ok(());
+        }
+        // A GET also runs the check, because `unexpected_consul_error` uses the stored result.
+        let is_consul = self.is_consul(at).await;
+        if !is_consul || method == Method::GET {
             return Ok(());
         }
         Err(ClientError::ServerIsConsul {
@@ -356,6 +362,8 @@ impl Client {
         response
     }
 
+    /// Sends the request on an idle connection, or else on a new one. It tries the next connection only if the request was certainly not
+    /// sent.
     async fn send_to_any(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
         while let Some(idle) = self.take_idle() {
             if idle.sender.is_closed() || !idle.sender.is_ready() {
@@ -407,7 +415,7 @@ impl Client {
         self.send_expecting_success(request).await?.json().await
     }
 
-    /// Sends a request that may be repeated until it is answered, for up to `timeout`, while another attempt may succeed.
+    /// Sends a request that is safe to repeat. After a transient error it retries with growing pauses, for up to `timeout`.
     pub(crate) async fn json_with_retry<T: DeserializeOwned>(
         &self,
         request: &ApiRequest,
@@ -428,6 +436,7 @@ impl Client {
         lock(&self.idle_connections).pop()
     }
 
+    /// Connects to the first server that accepts, beginning with the one that was reached last.
     async fn connect(&self) -> Result<Connection, ClientError> {
         let first = self.last_server_index.load(Ordering::Relaxed);
         let mut attempts = Vec::new();
@@ -539,6 +548,7 @@ async fn build_http_request(
     builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.request_info(server), source })
 }
 
+/// Returns a request body that reads the file in chunks, and advances the progress bar.
 async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientError> {
     let file = tokio::fs::File::open(path)
         .await

@@ -103,6 +103,7 @@ pub(crate) fn normalized_key(key: &[u8]) -> Option<Vec<u8>> {
     let last = key.split(|byte| *byte == b'/').count() - 1;
     for (n, segment) in key.split(|byte| *byte == b'/').enumerate() {
         match segment {
+            // An empty segment is dropped, except for the last one, which stands for a trailing slash.
             b"" if n < last => {}
             b"." => {}
             b".." => {

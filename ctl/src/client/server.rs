@@ -94,7 +94,7 @@ impl ServerAddress {
         }
     }
 
-    /// The time limit begins after the lookup of the name, and again for TLS.
+    /// Opens a stream to the server. The time limit begins after the lookup of the name, and again for TLS.
     pub(crate) async fn connect(&self, within: Duration) -> io::Result<Stream> {
         let late = |_elapsed| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {within:?}"));
         match self {
@@ -191,7 +191,8 @@ impl FromStr for ServerAddress {
     }
 }
 
-/// Splits an authority into the host and an optional port.
+/// Splits an authority into the host and an optional port. Returns `None` if a bracket is not closed, or is followed by anything but a
+/// colon.
 fn split_host_port(authority: &str) -> Option<(&str, Option<&str>)> {
     if let Some(rest) = authority.strip_prefix('[') {
         let (host, after) = rest.split_once(']')?;

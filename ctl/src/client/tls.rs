@@ -54,11 +54,11 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
     let name = first_set_variable(&["CONSUL_TLS_SERVER_NAME"]).map_or_else(|| host.to_owned(), |(_, name)| name);
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
-        // All CAs of a cluster have the same name, so an earlier one seems to have made a bad signature.
-        let is_unknown = ["UnknownIssuer", "BadSignature"].iter().any(|why| error.to_string().contains(why));
+        // All CAs of a cluster have the same name, so a client that trusts an earlier CA sees a bad signature, not an unknown issuer.
+        let is_unknown_ca = ["UnknownIssuer", "BadSignature"].iter().any(|why| error.to_string().contains(why));
         let hint =
             "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT";
-        if is_unknown { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }
+        if is_unknown_ca { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }
     })
 }
 
@@ -106,8 +106,10 @@ fn client_config_from_env() -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?;
-    let is_waived = first_set_variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
-    let builder = if is_waived || LOCAL_ONLY_CLIENT_CERT.get().is_some() {
+    let is_verification_off =
+        first_set_variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
+    let are_servers_local = LOCAL_ONLY_CLIENT_CERT.get().is_some();
+    let builder = if is_verification_off || are_servers_local {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
     } else {
         builder.with_root_certificates(load_root_cas()?)
@@ -166,8 +168,8 @@ fn load_root_cas() -> Result<RootCertStore, String> {
         rustls_native_certs::load_native_certs().certs
     };
     // The CAs of a host may include malformed ones, which other programs ignore as well.
-    let (usable, odd) = roots.add_parsable_certificates(found);
-    if usable == 0 && odd > 0 {
+    let (usable_count, malformed_count) = roots.add_parsable_certificates(found);
+    if usable_count == 0 && malformed_count > 0 {
         return Err("none of the configured certificate authorities can be used".to_owned());
     }
     Ok(roots)

@@ -42,20 +42,22 @@ pub(crate) struct RestartRisks {
     pub(crate) firewalled: Vec<String>,
 }
 
+/// Returns the hosts that are shutting down or rebooting, and those whose peer port is blocked.
+///
 /// The reads are stale, because a server that lags may need its restart most. A server that has just taken the reboot lock is up to date.
 pub(crate) async fn fetch_restart_risks(client: &Client) -> Result<RestartRisks, ClientError> {
     let filter = format!("CheckID == {SHUTDOWN_CHECK_ID:?}");
     let path = Path::new("/v1/health/state/critical").with_flag("stale", true).with_param("filter", &filter);
-    let marks: Vec<Check> = client.get(path).await?;
+    let shutdown_checks: Vec<Check> = client.get(path).await?;
     let allows_stale = true;
     let problems = fetch_problems(client, allows_stale).await?;
-    let leaving = marks.into_iter().map(|mark| mark.node).chain(rebooting_host(&problems)).collect();
+    let leaving = shutdown_checks.into_iter().map(|check| check.node).chain(rebooting_host(&problems)).collect();
     let firewalled = problems.into_iter().filter(|problem| problem.id == format!("{PEER_PORT_FAULT}/{}", problem.name));
     Ok(RestartRisks { leaving, firewalled: firewalled.map(|problem| problem.name).collect() })
 }
 
-/// Asks the host itself about an instance, which works without a leader; `None`: it runs no such instance. With `result_age_max`, an older
-/// result counts as critical.
+/// Returns whether an instance is critical, or `None` if the host runs no such instance. The host itself answers, which works without a
+/// leader. A check result that is older than `result_age_max` counts as critical.
 pub(crate) async fn is_critical_on_host(
     client: &Client,
     id: &str,
@@ -66,6 +68,7 @@ pub(crate) async fn is_critical_on_host(
     let response = client.send(&request).await?;
     match response.status {
         StatusCode::SERVICE_UNAVAILABLE => Ok(Some(true)),
+        // On this route, 429 means that a check has a warning.
         StatusCode::OK | StatusCode::TOO_MANY_REQUESTS => {
             response.bytes().await?;
             Ok(Some(false))

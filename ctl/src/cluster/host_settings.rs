@@ -10,7 +10,7 @@ use std::{convert::Infallible, time::Duration};
 pub(crate) const BACKUP_PATH: &str = "/v1/cluster/backup";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Returns whether the node has recorded the settings. A node of an earlier version does not.
+/// Reports this host's settings, and returns whether the node has recorded them. A node of an earlier version answers 400.
 pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
     let report = BackupReport { kind: BackupOperation::Settings, settings: Some(settings), ..BackupReport::default() };
     let response: Result<BackupStatus, ClientError> =
@@ -22,11 +22,11 @@ pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyho
     }
 }
 
-/// Reports the hash of the address of notifications as soon as the node is in a cluster with a leader.
+/// Reports the hash of the notification address, and retries until the node has recorded it. After that, it stays pending forever.
 pub(crate) async fn report_notify_address_hash(hash: String, context: &Context) -> Infallible {
     let settings = BackupSettings { receiver: Some(hash), ..BackupSettings::default() };
     loop {
-        // Also before the first request, which would start a node again that is being stopped.
+        // The pause also precedes the first request, because a request would start a node again that is being stopped.
         tokio::time::sleep(RETRY_DELAY).await;
         if report(settings.clone(), context).await.is_ok_and(|is_recorded| is_recorded) {
             return std::future::pending().await;

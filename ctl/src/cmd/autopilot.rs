@@ -83,6 +83,7 @@ fn describe_configuration(c: &AutopilotConfiguration) -> String {
     ])
 }
 
+/// Merges the given options into the stored configuration with a check-and-set, and prints the result. It retries after a conflict.
 async fn update_configuration(set: &SetConfigurationArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut changes: Map<String, Value> = serde_json::from_value(serde_json::to_value(set)?)?;
     changes.retain(|_, value| !value.is_null());
@@ -91,7 +92,8 @@ async fn update_configuration(set: &SetConfigurationArgs, context: &Context) -> 
         wanted.extend(changes.clone());
         // Zero means "only if it was never written", which is also the index that was read in that case.
         let path = Path::new(CONFIGURATION_PATH).with_param("cas", &wanted["ModifyIndex"]);
-        if context.client.send_for_json(&ApiRequest::put(path).json(&wanted)?).await? {
+        let is_written: bool = context.client.send_for_json(&ApiRequest::put(path).json(&wanted)?).await?;
+        if is_written {
             return context.send_and_print(&ApiRequest::get(CONFIGURATION_PATH), describe_configuration).await;
         }
     }

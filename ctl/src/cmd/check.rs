@@ -209,20 +209,21 @@ fn check_metrics(server: &ServerAddress, metrics: &str, now: f64) -> Vec<Finding
     findings
 }
 
+/// Reports the leader by its name, or by its address if the client may not read the name.
 async fn check_leader(client: &Client) -> Finding {
     match client.get::<Option<Leader>>("/v1/cluster/leader").await {
         Ok(Some(leader)) => return ok_finding(format!("leader: {}", leader.name)),
         Err(error) if error.status() == Some(STATUS_FORBIDDEN) => {}
         Ok(None) | Err(_) => return bad_finding(NO_LEADER_MESSAGE.to_owned()),
     }
-    // Every client may read its address.
+    // Every client may read the leader's address.
     match client.get::<String>("/v1/status/leader").await {
         Ok(address) if !address.is_empty() => ok_finding(format!("leader: {address}")),
         Ok(_) | Err(_) => bad_finding(NO_LEADER_MESSAGE.to_owned()),
     }
 }
 
-/// Returns `None` if the client may not know it.
+/// Reports whether autopilot finds all servers healthy, and else looks up the cause. Returns `None` if the client may not read that health.
 async fn check_voters(client: &Client) -> Option<Finding> {
     match client.send_expecting_success(&ApiRequest::get("/v1/operator/autopilot/health")).await {
         Ok(_) => return Some(ok_finding("all servers are healthy".to_owned())),
@@ -236,7 +237,7 @@ async fn check_voters(client: &Client) -> Option<Finding> {
         .find(|problem| matches!(problem.kind, ProblemKind::Member | ProblemKind::Quorum));
     let (title, reason) = match server_problem {
         Some(problem) => (escape_single_line(problem.explanation.title.as_bytes()), problem.reason),
-        // Without the permission to read it, or while the health has just changed, only autopilot knows more.
+        // The list has no cause if the client may not read it, or if the health has just changed.
         None => ("a server is not healthy".to_owned(), None),
     };
     let runbook = reason.unwrap_or(ProblemReason::MemberUnhealthy).runbook();

@@ -280,12 +280,13 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Returns what is known although the request for the status has failed. A client that may not read it gets what the web UI shows.
+/// Returns the part of the status that is known although its request has failed with `error`. A client that may not read the status gets
+/// what the web UI shows.
 async fn partial_status(error: &ClientError, context: &Context) -> Option<Vec<problems::Field>> {
     if let Some(fields) = problems::failure_fields(error) {
         return Some(fields);
     }
-    // A node that has not answered would not answer another request either.
+    // An error without an HTTP status means that the node has not answered. It would not answer another request either.
     error.status()?;
     let visible = cluster::fetch_problems(&context.client).await?;
     let ClusterSummary { members, working, may_fail, .. } = visible.cluster;

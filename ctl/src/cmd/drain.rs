@@ -40,11 +40,11 @@ pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -
         return context.output.print_result(&false, || format!("{id} has ended already"));
     }
     wait_until_withdrawn(id, context).await?;
-    // Load balancers that ask this host get their time even without a leader.
+    // The delay runs in parallel and to its end, so that load balancers that ask this host get their time even without a leader.
     let (recorded, ()) =
         tokio::join!(timeout(WITHDRAWAL_TIMEOUT, Box::pin(wait_until_recorded(id, context))), sleep(*wait));
-    let recorded = recorded.context("the cluster has not recorded its stop").flatten();
-    recorded.with_context(|| format!("{id} may still be in DNS"))?;
+    let recorded_in_time = recorded.context("the cluster has not recorded its stop").flatten();
+    recorded_in_time.with_context(|| format!("{id} may still be in DNS"))?;
     context.output.print_result(&true, || format!("clients have had {wait:?} to leave {id}"))
 }
 
@@ -74,10 +74,11 @@ async fn wait_until_withdrawn(id: &str, context: &Context) -> anyhow::Result<()>
 
 /// Returns whether the application has ended by itself, so that a delay would only postpone its restart.
 fn has_ended(context: &Context) -> bool {
-    // systemd sets this if the main process has ended. A start script ends at once, and leaves the application running.
+    // systemd sets this if the main process has ended.
     if std::env::var_os("EXIT_CODE").is_none() {
         return false;
     }
+    // With `RemainAfterExit=`, that process may be a start script, which leaves the application running.
     match program::own_unit_property("RemainAfterExit") {
         Ok(remains) => remains == "no",
         Err(error) => {

@@ -54,7 +54,8 @@ async fn until_named(name: &str, context: &Context) {
     }
 }
 
-/// The daemon reads the name of its host at its start, and its unit hides later changes from it.
+/// Warns if the local node has taken an earlier name of its host. The daemon reads that name at its start, and its unit hides later changes
+/// from it.
 fn warn_if_host_was_renamed(entered: &JoinedResponse, context: &Context) {
     let host_name = server::host_name();
     let is_local = context.client.servers() == [server::ServerAddress::Unix(server::ADMIN_SOCKET.into())];
@@ -79,6 +80,7 @@ pub(super) async fn join(token: &str, via: Vec<String>, context: &Context) -> an
 
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
     warn_if_host_was_renamed(&entered, context);
+    // An agent has no node id.
     let is_new_agent = entered.node_id == 0 && !entered.restarts;
     if is_new_agent && !cluster::wait_for_agent(&context.client).await {
         context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
@@ -112,7 +114,7 @@ pub(super) async fn add_node(node_id: String, address: String, context: &Context
     let request = ApiRequest::post("/v1/cluster/join").json(&body)?.extend_timeout(JOIN_TIMEOUT);
     let added = context.send_and_print(&request, describe_new_member).await;
     if added.is_err() {
-        // If this fails too, the token expires.
+        // Revoke the token. If this fails too, the token expires by itself.
         let revoke = ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id));
         drop(context.client.send_for_json::<JoinTokenRevoked>(&revoke).await);
     }

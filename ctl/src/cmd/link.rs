@@ -186,11 +186,12 @@ async fn show_policy(datacenter: &str, context: &Context) -> anyhow::Result<Exit
     context.output.print_result(&incoming, || incoming.policy.trim_end().to_owned())
 }
 
-/// Returns whether a policy in HCL or JSON has a rule for this kind of resource. Only the server parses policies.
+/// Guesses whether a policy in HCL or JSON has a rule for this kind of resource. It only looks for the keyword, because only the server
+/// parses policies.
 fn has_rule_for(policy: &str, resource: &str) -> bool {
     let lines = policy.lines().filter(|line| !line.trim_start().starts_with(['#', '/']));
     let mut words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || "{}[],:=".contains(c)));
-    // Names are quoted in HCL, and keywords too in JSON.
+    // In JSON, a keyword is quoted. In HCL, a quoted word is a name, which must not count as a keyword.
     let quotes: &[char] = if policy.trim_start().starts_with('{') { &['"'] } else { &[] };
     words.any(|word| {
         let keyword = word.trim_start_matches(quotes).split('"').next().unwrap_or_default();

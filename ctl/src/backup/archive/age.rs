@@ -130,14 +130,17 @@ impl KeyFile {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).with_context(read)?;
         let text = text::to_utf8(&bytes).with_context(read)?;
-        // An identity that is itself encrypted is binary.
-        let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let text = if text.starts_with(MAGIC) { text.to_vec() } else { lines.collect::<Vec<_>>().join(&b'\n') };
-        // The content of a pipe has already been consumed, so `age` cannot read it again.
-        if text == bytes && file.metadata().with_context(read)?.is_file() {
+        let cleaned = if text.starts_with(MAGIC) {
+            // An identity that is itself encrypted is binary, so it must not be trimmed.
+            text.to_vec()
+        } else {
+            text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect::<Vec<_>>().join(&b'\n')
+        };
+        // `age` gets the original only if it needs no change and is a regular file. The content of a pipe has already been consumed.
+        if cleaned == bytes && file.metadata().with_context(read)?.is_file() {
             return Ok(Self { path: path.to_owned(), _utf8_copy: None });
         }
-        Self::in_memory(&text)
+        Self::in_memory(&cleaned)
     }
 
     /// Decrypts the file if a passphrase protects it. `age` asks for that on the terminal.
@@ -213,7 +216,8 @@ impl Recipients {
     fn from_conf_strict(conf: &BackupConf) -> anyhow::Result<Self> {
         let found = Self::from_conf(conf);
         let options = conf.value(ENV_BACKUP_OPTIONS).unwrap_or_default();
-        if found.is_empty() && ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part)) {
+        let mentions_recipient = ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part));
+        if found.is_empty() && mentions_recipient {
             return Err(precondition_error(format!(
                 "{ENV_BACKUP_OPTIONS} is meant to encrypt, but has neither --recipient nor --recipients-file; correct it"
             )));
@@ -233,7 +237,7 @@ impl Recipients {
 
     /// Encrypts everything that is written to the returned value into this file.
     pub(crate) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encryptor> {
-        // `age` would repeat it in its error, which the cluster shows to others.
+        // `age` would repeat a private key in its error, which the cluster shows to other users.
         if self.recipients.iter().any(|recipient| recipient.starts_with("AGE-SECRET-KEY-")) {
             return Err(precondition_error(
                 "a recipient is a private key; name its public part, which `age-keygen -y` prints",
@@ -281,7 +285,9 @@ impl Encryptor {
 fn spool_archive(mut from: fs::File, name: &str) -> anyhow::Result<ScratchFile> {
     let mut first = Vec::new();
     (&mut from).take(STREAM_HEAD_BYTES).read_to_end(&mut first)?;
-    if !first.starts_with(MAGIC) {
+    let is_encrypted = first.starts_with(MAGIC);
+    if !is_encrypted {
+        // Only the error for an unknown format matters here.
         ArchiveFormat::detect(&first, name)?;
     }
     let mut scratch = ScratchFile::create()?;
@@ -379,13 +385,14 @@ impl ArchiveFile {
         if let Some(key_file) = &identity.key_file {
             return self.decrypt_with(key_file);
         }
-        let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
+        let missing_identity =
+            format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
         let Some(key) = extra_copy_key::path().filter(|key| key.exists()) else {
-            return Err(precondition_error(text));
+            return Err(precondition_error(missing_identity));
         };
-        // That key only opens extra copies, so its failure says nothing about the file.
+        // Try again with that key as the identity. It only opens extra copies, so its failure says nothing about the file.
         let key_file = Some(IdentityFile::new(key));
-        self.decrypted(&DecryptionKey { key_file }).map_err(|_| precondition_error(text))
+        self.decrypted(&DecryptionKey { key_file }).map_err(|_| precondition_error(missing_identity))
     }
 
     /// Runs `age`, which decrypts the archive into a temporary file.

@@ -35,8 +35,8 @@ pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &DecryptionKey)
         // Only the last component of the name is used, so that a name cannot select another directory.
         let path = entry.path().map_err(damaged)?.into_owned();
         let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
+        // Each entry goes into a temporary file, from which its segment is extracted. A flush of that file would only cost time.
         let packed = dir.join(format!("{name}.packed"));
-        // Temporary: a flush would only cost time.
         let mut out =
             fs::OpenOptions::new().write(true).create_new(true).open(&packed).context("write a log segment")?;
         io::copy(&mut entry, &mut out).map_err(damaged)?;

@@ -112,7 +112,8 @@ fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
     Ok(members)
 }
 
-/// Returns the entry if its checksum is the expected one, or else what is wrong with the archive.
+/// Returns the entry `member` if its checksum matches its line in `SHA256SUMS`. The error is the rest of a sentence that begins with the
+/// name of the archive.
 fn verified_entry<'a>(members: &'a BTreeMap<String, TarEntry>, member: &str) -> Result<&'a TarEntry, String> {
     let missing = |member| format!(" is not a snapshot: it has no {member}");
     let entry = members.get(member).ok_or_else(|| missing(member))?;

@@ -56,8 +56,8 @@ impl KonsuldRunner {
         command
     }
 
-    /// Returns a command that has the variables of `konsul.service`, unless the caller's environment sets them. Another configuration file
-    /// belongs to another node.
+    /// Returns a command with the variables of `konsul.service`, except those that the caller's environment sets. A configuration file
+    /// other than the default one belongs to another node, so its command gets none of these variables.
     pub(crate) fn service_command(&self, config: Option<&Path>) -> Command {
         let mut command = self.command(config);
         if config.is_none_or(|config| config == Path::new(DEFAULT_CONFIG_PATH)) {
@@ -65,7 +65,8 @@ impl KonsuldRunner {
                 Ok(variables) => {
                     command.envs(variables.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
                 }
-                // A user other than root may not be allowed to ask. A recovery refuses by itself if it then lacks certificates.
+                // systemd may refuse the query of a user other than root. A warning is enough, because a recovery fails by itself if it
+                // lacks certificates.
                 Err(error) => {
                     Output::new(false).warn(&format!("the variables of konsul.service are not used: {error:#}"))
                 }

@@ -17,7 +17,8 @@ pub(crate) fn read() -> anyhow::Result<BTreeMap<String, String>> {
     parse(&program::unit_property(UNIT, "Environment")?, &program::unit_property(UNIT, "EnvironmentFiles")?)
 }
 
-/// Takes two properties as `systemctl show` prints them. The files override `Environment=`, and each file overrides the earlier ones.
+/// Returns the `KONSUL_` variables of a unit, and reads its environment files for that. The arguments are the properties `Environment` and
+/// `EnvironmentFiles`, as `systemctl show` prints them. The files override `Environment=`, and each file overrides the earlier ones.
 fn parse(assignments: &str, files: &str) -> anyhow::Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for assignment in syntax::split_arguments(assignments) {

@@ -183,16 +183,17 @@ pub(crate) fn prepare_path(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
         )));
     }
     let file = dir.join(name);
-    let home = file.parent().unwrap_or(dir);
+    let parent = file.parent().unwrap_or(dir);
     DirBuilder::new()
         .recursive(true)
         .mode(DIRECTORY_MODE)
         .create(dir)
         .with_context(|| format!("make {}", dir.display()))?;
-    create_dirs_below(dir, home).with_context(|| format!("make {}", home.display()))?;
+    create_dirs_below(dir, parent).with_context(|| format!("make {}", parent.display()))?;
     Ok(file)
 }
 
+/// Creates `dir` and its missing parents below `top`. If root creates a directory, it gets the owner of `top`.
 fn create_dirs_below(top: &Path, dir: &Path) -> io::Result<()> {
     if dir == top || dir.is_dir() {
         return Ok(());

@@ -123,18 +123,21 @@ impl LogRetention {
 
     /// Returns for each segment whether it is too old. `times_ms` has their times in the order in which they were written.
     ///
-    /// Any of these times may be wrong, and so may `now_ms`. So the steps from each segment to the next must also add up to that age. Each
-    /// step is limited in both directions: one jump of a clock adds little, and the jump back takes that away again.
+    /// Any of these times may be wrong, and so may `now_ms`. So a segment must be too old by two measures: the difference to `now_ms`, and
+    /// the sum of the steps from each segment to the next. Each step is limited in both directions: one jump of a clock adds little, and
+    /// the jump back takes that away again.
     fn expired_mask(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
         let mut expired = vec![false; times_ms.len()];
         let Some(keep_ms) = self.keep_days.map(|days| days.saturating_mul(DAY_MS)) else { return expired };
         let step_ms_max = i128::from(keep_ms / TIME_GAP_CAP_DIVISOR);
-        let mut age_ms = 0;
+        let mut step_sum_ms = 0;
         let mut next_ms = now_ms;
         for (is_expired, time_ms) in expired.iter_mut().zip(times_ms).rev() {
-            age_ms += (i128::from(next_ms) - i128::from(*time_ms)).clamp(-step_ms_max, step_ms_max);
+            let step_ms = i128::from(next_ms) - i128::from(*time_ms);
+            step_sum_ms += step_ms.clamp(-step_ms_max, step_ms_max);
             next_ms = *time_ms;
-            *is_expired = age_ms >= i128::from(keep_ms) && now_ms.saturating_sub(*time_ms) > keep_ms;
+            let age_ms = now_ms.saturating_sub(*time_ms);
+            *is_expired = step_sum_ms >= i128::from(keep_ms) && age_ms > keep_ms;
         }
         expired
     }
@@ -215,6 +218,7 @@ pub(crate) async fn prune_and_bundle(
     Ok(())
 }
 
+/// Replaces these segments by one bundle. They are removed only after the bundle is stored.
 async fn write_bundle(
     destination: &BackupLocation,
     segments: &[StoredSegment],
@@ -248,17 +252,21 @@ struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// `bytes`: the size of the next file.
+    /// Measures the free space and chooses the reserve. `bytes`: the size of the next file. The larger reserve, that for the node, applies
+    /// unless the file would use part of it and the node is known to write only to other disks.
     fn of(dir: &Path, bytes: u64) -> anyhow::Result<Self> {
         let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
         let volume =
             Volume::of(existing).with_context(|| format!("ask for the free space of {}", existing.display()))?;
         let free_bytes = volume.free_bytes;
         // Finding the node's directories runs `konsuld`, so it is left out while the larger reserve fits.
-        let is_own_disk = free_bytes < bytes.saturating_add(NODE_RESERVE_BYTES)
-            && !NODE_DIRECTORIES.is_empty()
-            && NODE_DIRECTORIES.iter().all(|node_dir| volume.is_apart_from(node_dir));
-        Ok(Self { free_bytes, reserve_bytes: if is_own_disk { WORKING_RESERVE_BYTES } else { NODE_RESERVE_BYTES } })
+        if free_bytes >= bytes.saturating_add(NODE_RESERVE_BYTES) {
+            return Ok(Self { free_bytes, reserve_bytes: NODE_RESERVE_BYTES });
+        }
+        let is_apart_from_node =
+            !NODE_DIRECTORIES.is_empty() && NODE_DIRECTORIES.iter().all(|node_dir| volume.is_apart_from(node_dir));
+        let reserve_bytes = if is_apart_from_node { WORKING_RESERVE_BYTES } else { NODE_RESERVE_BYTES };
+        Ok(Self { free_bytes, reserve_bytes })
     }
 
     fn missing_bytes(&self, bytes: u64) -> u64 {
@@ -296,6 +304,7 @@ fn segments_to_evict<'s>(
     segments: &'s [StoredSegment],
     bytes: u64,
 ) -> Vec<&'s StoredSegment> {
+    // A limit of 0 MiB selects every segment that retention may remove.
     let keep_nothing = LogRetention { keep_days: None, keep_mib: Some(0) };
     let mut evicted = Vec::new();
     let mut freed_bytes = 0;

@@ -82,17 +82,19 @@ fn oldest_kept_index(decisions: &[PruneDecision], epoch: u32) -> Option<u64> {
 /// days before its first weekly archive cannot be restored without this one.
 fn bases_of_log<'a>(newest_first: &'a [StoredArchive], segments: &[StoredSegment]) -> Vec<&'a StoredArchive> {
     let mut bases = Vec::new();
-    let mut reached = 0;
+    let mut covered_until = 0;
     for archive in newest_first.iter().rev() {
+        // Follow the log from this archive up to its first gap.
         let mut end = archive.index;
         for segment in segments {
             if segment.epoch == archive.epoch && segment.first <= end + 1 {
                 end = end.max(segment.last);
             }
         }
-        if end > archive.index.max(reached) {
+        let begins_new_stretch = end > archive.index && end > covered_until;
+        if begins_new_stretch {
             bases.push(archive);
-            reached = end;
+            covered_until = end;
         }
     }
     bases

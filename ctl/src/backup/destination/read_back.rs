@@ -213,17 +213,18 @@ impl EpochInventory {
         Ok(self.into_restorable_period(expected))
     }
 
-    /// Returns the period that the files can restore.
+    /// Returns the period that the files can restore. If they have no restorable span, the period is the moment of the newest archive.
     fn into_restorable_period(mut self, expected: ExpectedLogRange) -> RestorablePeriod {
         let log_end = self.segments.iter().map(|segment| segment.last).max().unwrap_or(0);
-        let mut until_ms_min = self.newest_archive.created_ms();
-        if log_end < self.newest_archive.index {
-            // The log is archived some seconds later. The period keeps its beginning meanwhile, because the next test checks it from there.
+        let is_log_behind = log_end < self.newest_archive.index;
+        let until_ms_min = if is_log_behind { 0 } else { self.newest_archive.created_ms() };
+        if is_log_behind {
+            // The log reaches the newest archive some seconds later. Until then, only the archives that it has reached count. So the period
+            // keeps its beginning, from which the next test checks it.
             self.archives.retain(|archive| (expected.gaps_reported_until..=log_end).contains(&archive.index));
-            until_ms_min = 0;
         }
         let Some(span) = self.restorable_span() else {
-            // The name of the archive contains only whole seconds.
+            // The name of the archive contains only whole seconds, so its time is rounded up.
             let time = rfc3339(self.newest_archive.created_ms() + 1000);
             return RestorablePeriod { from: time.clone(), from_index: self.newest_archive.index, until: time };
         };

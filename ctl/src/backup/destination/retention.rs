@@ -29,13 +29,16 @@ impl RetentionPolicy {
         for is_kept in kept.iter_mut().take(self.keep_last.max(1)) {
             *is_kept = true;
         }
-        // Days, weeks and months in the notation of strftime(3). Weeks begin on Monday.
+        // Keep the newest archive of each of the last `count` days, weeks and months that have one. The periods are in the notation of
+        // strftime(3). Weeks begin on Monday.
         for (period, count) in [("%F", self.keep_daily), ("%G %V", self.keep_weekly), ("%Y %m", self.keep_monthly)] {
-            let mut seen = BTreeSet::new();
+            let mut kept_periods = BTreeSet::new();
             for (is_kept, day) in kept.iter_mut().zip(newest_first) {
-                if seen.len() < count && seen.insert(day.format(period).to_string()) {
-                    *is_kept = true;
+                if kept_periods.len() >= count {
+                    break;
                 }
+                let is_newest_of_period = kept_periods.insert(day.format(period).to_string());
+                *is_kept |= is_newest_of_period;
             }
         }
         kept

@@ -284,13 +284,13 @@ impl PermissionArgs {
 
 async fn check_permission(permission: &PermissionArgs, context: &Context) -> anyhow::Result<Exit> {
     let (resource, access) = permission.resource_and_access()?;
-    let prompt = PermissionCheck {
+    let query = PermissionCheck {
         resource: resource.to_owned(),
         access: access.to_owned(),
         segment: permission.name.clone(),
         allow: false,
     };
-    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[prompt])?;
+    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[query])?;
     let responses: Vec<PermissionCheck> = context.client.send_for_json(&request).await?;
     let is_allowed = responses.first().is_some_and(|response| response.allow);
     context.output.print_result(&responses, || yes_no(is_allowed).to_owned())?;
@@ -298,6 +298,7 @@ async fn check_permission(permission: &PermissionArgs, context: &Context) -> any
 }
 
 async fn list_permitted_tokens(permission: &PermissionArgs, context: &Context) -> anyhow::Result<Exit> {
+    // This only validates the argument, which the server gets as it was typed.
     permission.resource_and_access()?;
     let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;

@@ -63,7 +63,7 @@ pub(super) async fn run(policies: PolicyCommand, context: &Context) -> anyhow::R
 
 async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit> {
     let WritePolicyArgs { name, file, description } = args;
-    // Not in the servers: all of their versions must read a stored policy alike.
+    // The client converts the line ends, because servers of all versions must read a stored policy alike.
     let rules = hcl::convert_cr_line_ends(file::read_text(file)?);
     let before = POLICY_KIND.find_summary(&[name], context).await?.unwrap_or_default();
     let exists = !before.is_null();

@@ -69,7 +69,8 @@ fn describe_period(since: Option<&str>) -> String {
     format!("This covers the time since {since}, when the list was cleared or a server started.")
 }
 
-/// Fails if the list lacks a server or an agent. `unreached`: the names of such servers, which an older server does not report.
+/// Fails if the list lacks the refusals of a server or an agent. `unreached` names the missing servers, and is `None` if the answering
+/// server is too old to report them. `silent` names the missing agents.
 fn require_complete(unreached: Option<&str>, silent: &[String], context: &Context) -> anyhow::Result<Exit> {
     match unreached {
         Some("") => {}
@@ -154,6 +155,7 @@ struct RuleTarget {
 }
 
 impl RuleTarget {
+    /// Returns the target of a rule that would allow the refused request. A key with a slash is widened to the prefix up to its last slash.
     fn covering(refusal: &PermissionDenial) -> RuleTarget {
         let PermissionDenial { resource, name, .. } = refusal;
         if refusal.prefix {

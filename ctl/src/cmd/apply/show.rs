@@ -33,17 +33,18 @@ pub(super) async fn print_steps(steps: &[ApplyStep], style: StepStyle, context: 
         return Ok(());
     }
     let changes = cluster::last_changes(steps, context).await?;
-    let last = |step: &ApplyStep| step.key().and_then(|key| changes.get(key));
+    let last_change = |step: &ApplyStep| step.key().and_then(|key| changes.get(key));
     if !context.output.is_json() {
-        let lines: Vec<String> = steps.iter().map(|step| describe_step(step, last(step), style)).collect();
+        let lines: Vec<String> = steps.iter().map(|step| describe_step(step, last_change(step), style)).collect();
         return context.output.print_line(lines.join("\n"));
     }
     for step in steps {
         let (kind, name) = step.kind_and_name();
-        let by = last(step).map(|change| describe_writer(&change.writer));
+        let by = last_change(step).map(|change| describe_writer(&change.writer));
         context.output.print_json_line(
             &json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": action_name(step), "by": by,
-                     "locked": step.conflicting_lock().is_some(), "text": describe_step(step, last(step), style) }),
+                     "locked": step.conflicting_lock().is_some(),
+                     "text": describe_step(step, last_change(step), style) }),
         )?;
     }
     Ok(())

@@ -61,8 +61,8 @@ pub(crate) async fn run(args: &NodesArgs, context: &Context) -> anyhow::Result<E
     if let Some(NodesCommand::Remove { names }) = &args.subcommand {
         return remove(names, context).await;
     }
-    let named = |name: &String| Path::of_object("/v1/health/node/", name);
-    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), named, context).await? else {
+    let checks_path = |name: &String| Path::of_object("/v1/health/node/", name);
+    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), checks_path, context).await? else {
         return list(args, context).await;
     };
     let paths = vec![Path::of_object("/v1/catalog/node-services/", name), Path::of_object("/v1/health/node/", name)];
@@ -85,26 +85,29 @@ fn unknown_host_error(name: &str) -> anyhow::Error {
     anyhow!("no such node: {name}; `konsulctl nodes` lists all")
 }
 
+/// Prints the table of hosts, once or at every change.
 async fn list(args: &NodesArgs, context: &Context) -> anyhow::Result<Exit> {
     let paths = vec![Path::new("/v1/cluster/nodes")];
     if args.watch_flag.watch {
-        let show = |bodies: &[OptionalBody]| show_all(&select(bodies, args.silent)?, None, args.silent, context);
+        let show = |bodies: &[OptionalBody]| show_all(&decode_nodes(bodies, args.silent)?, None, args.silent, context);
         return args.watch_flag.show_once_or_watch(paths, context, show).await;
     }
-    let nodes = select(&ChangeFeed::new(paths, context).read().await?, args.silent)?;
-    // The catalog has only the versions of agents. The request for the others reaches every server, so a watch does without them.
-    let needs_versions = !context.output.is_json() && !args.silent && nodes.iter().any(|node| node.version.is_some());
-    let servers: Option<UpgradeStatus> =
-        if needs_versions { context.client.get("/v1/cluster/upgrade").await.ok() } else { None };
-    show_all(&nodes, servers.as_ref(), args.silent, context)
+    let nodes = decode_nodes(&ChangeFeed::new(paths, context).read().await?, args.silent)?;
+    // The catalog has only the versions of agents. Those of the servers take a request that reaches every server, so a watch omits them.
+    let is_full_table = !context.output.is_json() && !args.silent;
+    let has_version_column = nodes.iter().any(|node| node.version.is_some());
+    let server_versions: Option<UpgradeStatus> =
+        if is_full_table && has_version_column { context.client.get("/v1/cluster/upgrade").await.ok() } else { None };
+    show_all(&nodes, server_versions.as_ref(), args.silent, context)
 }
 
-fn select(bodies: &[OptionalBody], is_silent: bool) -> anyhow::Result<Vec<NodeOverview>> {
+fn decode_nodes(bodies: &[OptionalBody], only_silent: bool) -> anyhow::Result<Vec<NodeOverview>> {
     let mut nodes: Vec<NodeOverview> = decode_or_default(&bodies[0])?;
-    if is_silent && nodes.iter().any(|node| node.kind.is_none()) {
-        anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
-    }
-    if is_silent {
+    if only_silent {
+        let is_from_earlier_version = nodes.iter().any(|node| node.kind.is_none());
+        if is_from_earlier_version {
+            anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
+        }
         nodes.retain(|node| node.silent);
     }
     Ok(nodes)

@@ -205,14 +205,14 @@ fn is_pending(response: &ApiResponse<'_>) -> bool {
 }
 
 async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
-    // Like Consul, the server accepts an id that no host has, so a wrong id would look like a success.
-    let known = context.client.get::<AgentService>(Path::of_object("/v1/agent/service/", id)).await;
-    // If another host has the service, this error names that host.
+    // Like Consul, the server accepts an id that no host has, so a wrong id would look like a success. This lookup detects one.
+    let lookup = context.client.get::<AgentService>(Path::of_object("/v1/agent/service/", id)).await;
+    // The request is sent even after a failed lookup: if another host has the service, its error names that host.
     let request = ApiRequest::put(Path::of_object("/v1/agent/service/deregister/", id));
     let response = context.client.send_expecting_success(&request).await?;
-    // The host does not list a service whose registration waits.
+    // The host does not list a service whose registration is pending, so a failed lookup is no error then.
     if !is_pending(&response) {
-        known?;
+        lookup?;
     }
     print_outcome(&response, "deregistered", id, context)
 }

@@ -48,8 +48,8 @@ pub(crate) async fn run(args: &ServicesArgs, context: &Context) -> anyhow::Resul
     if let Some(registration) = &args.registration {
         return registration::run(registration, context).await;
     }
-    let named = |name: &String| instances_path(name, false, None);
-    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), named, context).await? else {
+    let unfiltered_path = |name: &String| instances_path(name, false, None);
+    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), unfiltered_path, context).await? else {
         let all = vec![Path::new("/v1/cluster/services")];
         return args.watch_flag.show_once_or_watch(all, context, |bodies| show_all(bodies, context)).await;
     };
@@ -72,6 +72,7 @@ fn show_all(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> 
 
 fn service_row(service: &ServiceOverview) -> Vec<Cell> {
     let warning = failing_count_cell(service.warning);
+    // Standbys count as critical, but only wait for a lock. They are no problem while an instance passes and no other one is critical.
     let critical = match service.standby {
         0 => failing_count_cell(service.critical),
         standby if standby == service.critical && service.passing > 0 => Cell::new(format!("{standby} (standby)")),

@@ -44,7 +44,8 @@ pub(super) fn render_page(command: Command) -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-/// Adds the lines unchanged, without the word that became the heading.
+/// Adds a section, unless it has no paragraphs. A paragraph that begins with `Examples:` or `Environment:` loses that line and keeps its
+/// other line breaks. Any other paragraph becomes running text.
 fn add_section<'t>(page: &mut Roff, heading: &str, paragraphs: impl Iterator<Item = &'t str>) {
     for (at, text) in paragraphs.enumerate() {
         if at == 0 {

@@ -109,6 +109,7 @@ pub(super) async fn check_join_tokens(context: &Context) -> Option<Finding> {
     check_token_expiry(&tokens)
 }
 
+/// Reports the join tokens that never expire. An unused one gets a warning. Used ones are assumed to serve autoscaling groups.
 fn check_token_expiry(tokens: &[JoinTokenInfo]) -> Option<Finding> {
     const CHECK_NAME: &str = "join tokens";
     let is_endless = |token: &&JoinTokenInfo| token.state == JoinTokenState::Valid && token.expires_at.is_none();

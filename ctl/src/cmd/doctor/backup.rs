@@ -94,6 +94,8 @@ fn other_epoch_finding(archives: &[StoredArchive], destination: &BackupLocation)
     unpruned_finding(&format!("epoch {epoch} in {destination}"), archives, &removal, now_ms())
 }
 
+/// Reports archives that retention does not remove, if there are any. It warns once the newest one is older than `FORGOTTEN_AGE_MS`.
+/// `removal` says how to remove them.
 fn unpruned_finding(place: &str, archives: &[StoredArchive], removal: &str, now_ms: u64) -> Option<Finding> {
     const CHECK_NAME: &str = "other backups";
     let newest_ms = archives.iter().map(StoredArchive::created_ms).max()?;

@@ -108,7 +108,7 @@ fn check_learner_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding>
     if status.node.role != Role::Learner {
         return None;
     }
-    // Only root may look.
+    // Only root may look for the key, so an error does not mean that it is missing.
     if matches!(key.try_exists(), Ok(false)) {
         let found = "this learner lacks the key with which it could admit other hosts";
         return Some(warning(CHECK_NAME, found, "start the leader, and upgrade it if its version is older"));
@@ -369,7 +369,9 @@ fn check_node_certificate(status: &ClusterStatus, life: Duration) -> Option<Find
     if left.is_zero() {
         return Some(problem(CHECK_NAME, found, remedy));
     }
-    if certificate.authority.is_some() && left * 6 < life {
+    // Half of the last third has passed without a renewal.
+    let is_renewal_overdue = certificate.authority.is_some() && left * 6 < life;
+    if is_renewal_overdue {
         return Some(warning(CHECK_NAME, format!("{found}, and should have been renewed"), remedy));
     }
     Some(ok(CHECK_NAME, found))

@@ -6,8 +6,8 @@ use konsul_api::catalog::{Check, DEFINITION_ERRORS_CHECK_ID};
 use konsul_api::problems::Problems;
 use std::collections::BTreeMap;
 
-/// Returns a problem if the node found a mistake when it last read the files. The cluster lists it, too, from the same check, so it is
-/// removed from `failures`.
+/// Returns a problem if the node found a mistake when it last read its service definitions. The cluster's list of problems, `failures`, has
+/// the same mistake, so this removes it from there.
 pub(super) async fn check(context: &Context, failures: Option<&mut Problems>) -> Option<Finding> {
     // Other findings report a node that does not answer, and a user without the permission.
     let checks: BTreeMap<String, Check> = context.client.get(Path::new("/v1/agent/checks")).await.ok()?;

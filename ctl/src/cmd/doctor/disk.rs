@@ -128,7 +128,7 @@ fn check_flush_time(directory: &Path) -> Finding {
     }
 }
 
-/// Uses a file without a name, so that nothing is left behind in any case.
+/// Returns the times of up to `FLUSH_SAMPLES` flushed writes, and of at least one. The file has no name, so that nothing is left behind.
 fn measure_flushes(directory: &Path) -> io::Result<Vec<Duration>> {
     let file: OwnedFd = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?;
     let mut took = Vec::with_capacity(FLUSH_SAMPLES);

@@ -12,7 +12,7 @@ const PROPERTIES: &str = "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,
 /// The beginning of the unit that the drop-in for jobs lets a timer start.
 const JOB_HOLDER: &str = "Unit=konsul-once@";
 
-/// Reports nothing on a host without systemd, or without such units.
+/// Returns at most one finding for each service and timer. Reports nothing on a host without systemd.
 pub(super) fn check() -> Vec<Finding> {
     if !Path::new("/run/systemd/system").exists() {
         return Vec::new();
@@ -30,16 +30,18 @@ fn property<'u>(unit: &'u str, name: &str) -> &'u str {
     unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
 }
 
-/// Finds a service whose `ExecStart=` is `konsulctl lock … -- COMMAND`, which guards no other line. `unit`: its properties.
+/// Finds a service whose `ExecStart=` is `konsulctl lock … -- COMMAND`, and which has other `Exec…=` lines that run without the lock.
+/// `unit`: its properties.
 fn unguarded_lines(unit: &str) -> Option<Finding> {
     let commands = unit.lines().filter_map(|line| line.split_once("={ ")).filter(|(name, _)| name.starts_with("Exec"));
-    let (locked, others): (Vec<_>, Vec<_>) = commands
+    let (locked, unlocked): (Vec<_>, Vec<_>) = commands
         .filter(|(_, command)| !command.contains("konsulctl drain "))
         .partition(|(_, command)| command.contains("konsulctl lock ") && command.contains(" -- "));
-    if !locked.iter().any(|(name, _)| *name == "ExecStart") || others.is_empty() {
+    let is_start_locked = locked.iter().any(|(name, _)| *name == "ExecStart");
+    if !is_start_locked || unlocked.is_empty() {
         return None;
     }
-    let mut names: Vec<String> = others.iter().map(|(name, _)| format!("{name}=")).collect();
+    let mut names: Vec<String> = unlocked.iter().map(|(name, _)| format!("{name}=")).collect();
     names.dedup();
     let found = format!("{} runs {} without its lock", property(unit, "Id"), names.join(" and "));
     Some(warning(CHECK_NAME, found, format!("convert it to a holder unit, as {PAGE} describes")))

@@ -94,7 +94,7 @@ pub(super) fn api_addresses(settings: &DaemonSettings) -> Vec<(&'static str, Soc
     for (key, unit) in [("http.listen", "konsul-http.socket"), ("https.listen", "konsul-https.socket")] {
         let listens = program::unit_property(unit, "Listen").unwrap_or_default();
         let of_unit = listens.split_whitespace().filter_map(|word| word.parse::<SocketAddr>().ok());
-        let open = of_unit.filter(|address| listening.iter().any(|(open, _)| open == address));
+        let open = of_unit.filter(|address| listening.iter().any(|(bound, _)| bound == address));
         addresses.extend(open.map(|address| (key, address)));
     }
     addresses
@@ -129,8 +129,10 @@ fn unit_file_that_adds(units: &str, open: SocketAddr) -> Option<&str> {
             file = path;
         }
         let Some(value) = line.strip_prefix("ListenStream=").map(str::trim) else { continue };
+        // A port without an address means all addresses.
         let is_named = value.parse() == Ok(open) || (value.parse() == Ok(open.port()) && open.ip().is_unspecified());
-        if is_named && (file.starts_with("/etc/") || file.starts_with("/run/systemd/system/")) {
+        let is_administrator_file = file.starts_with("/etc/") || file.starts_with("/run/systemd/system/");
+        if is_named && is_administrator_file {
             return Some(file);
         }
     }

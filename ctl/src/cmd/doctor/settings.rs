@@ -27,7 +27,8 @@ pub(super) fn installed_version() -> Option<String> {
     Some(String::from_utf8_lossy(&text.stdout).split_whitespace().nth(1)?.to_owned())
 }
 
-/// Checks whether the running node would start again, or else whether one would start with this file.
+/// Checks whether the running node would start again. If `config` is given, or the running node cannot be inspected, it checks whether a
+/// new node would start with the file.
 fn check_start(config: Option<&Path>, context: &Context) -> Finding {
     let mistake = if config.is_none()
         && let Some(of_running_node) = start_check::check_restart(start_check::NextStart::Boot, context)

@@ -131,6 +131,7 @@ fn report_outcome(
     context.output.print_result(&response, || format!("{} imported", count_with_noun(imported, "key")))
 }
 
+/// Writes the progress file of a failed import, and prints how to resume it.
 fn keep_progress(mut state: ProgressFile, context: &Context) -> anyhow::Result<()> {
     // A file that is not an export gets no progress file.
     if state.confirmed_entries() == 0 {

@@ -94,7 +94,7 @@ fn common_prefix_of_lossy(names: &[String]) -> Option<Vec<u8>> {
     Some(common.to_vec())
 }
 
-/// Cuts a key as the server does.
+/// Cuts a key after the first separator that follows the prefix, as the server does.
 fn cut_at_separator(key: &[u8], wanted: &ListQuery<'_>) -> Vec<u8> {
     let separator = wanted.separator.unwrap_or_default().as_bytes();
     if separator.is_empty() {

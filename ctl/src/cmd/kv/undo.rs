@@ -142,7 +142,7 @@ fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChan
         return format!("{why}; to undo the whole restore, run `konsulctl snapshot restore WHERE --at-index {before}`");
     }
     let mut why = format!("{key} had no older value");
-    // The first of several writes gives the change its index.
+    // A change has the index of its first write, so a higher index of the key means that several writes were merged.
     if undo.to.is_none() && now.is_some_and(|now| now.modify_index > change.index) {
         why += ", because changes by one client within a minute of each other count as one";
     }
@@ -226,30 +226,31 @@ async fn fetch_history_page(
     Ok(history.changes)
 }
 
-/// Returns a key of the last deletion whose keys do not exist again. So a deletion with several parts is undone by repeating the command.
+/// Returns the newest deletion of a key under the prefix that is still missing. So repeating the command undoes a deletion with several
+/// parts. Returns `None` if the history has no deletion, and fails if all deleted keys exist again.
 async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option<KeyChange>> {
-    // If the history had no space, it lacks the keys that were restored.
+    // The keys are listed, because a history that had no space lacks the writes that restored them.
     let existing: Vec<String> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
     let existing: HashSet<String> = existing.into_iter().collect();
     let mut changes = fetch_history_page(prefix, None, Detail::KeysOnly, context).await?;
-    let mut is_undone = false;
+    let mut has_undone_deletion = false;
     while let Some(last) = changes.last() {
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Deleted) {
             if !existing.contains(&*String::from_utf8_lossy(change.name())) {
                 return Ok(Some(change.clone()));
             }
-            is_undone = true;
+            has_undone_deletion = true;
         }
         changes = fetch_history_page(prefix, Some((last.index, last.name())), Detail::KeysOnly, context).await?;
     }
-    if is_undone {
+    if has_undone_deletion {
         bail!("nothing was restored, because the keys that were deleted exist again");
     }
     Ok(None)
 }
 
-/// Returns a newer deletion of keys under the prefix, from the audit, if the client may read that. The history would have it if it had kept
-/// the values.
+/// Searches the audit for the latest deletion under the prefix that is newer than `last`. The history lacks such a deletion, so its values
+/// were not kept. Also returns `None` if the client may not read the audit.
 async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> Option<AuditRow> {
     let path =
         Path::new("/v1/cluster/audit").with_param("after", &format!("{}.0", last.index)).with_param("limit", "10000");
@@ -264,6 +265,7 @@ async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context
 /// Returns every key that was deleted together with this one, with its value.
 async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context) -> anyhow::Result<Vec<KeyChange>> {
     let mut deleted = Vec::new();
+    // The pages run from newest to oldest. Read from the index of the deletion until a page ends with an older change.
     let mut changes =
         fetch_history_page(prefix, Some((deletion.index + 1, b"".as_slice())), Detail::WithValues, context).await?;
     while let Some(last) = changes.last().cloned() {

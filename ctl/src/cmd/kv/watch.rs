@@ -134,7 +134,8 @@ async fn poll_entries(watch: &WatchArgs, context: &Context, after: u64) -> anyho
     Ok((decode_or_default(&body)?, index))
 }
 
-/// Prints the difference to the previous state, and returns whether there was one.
+/// Prints how `entries` differ from `seen`, the modify index of each key at the previous call, and then updates `seen`. Returns whether
+/// there was a difference.
 fn print_changes(
     seen: &mut BTreeMap<Vec<u8>, u64>,
     entries: &[KvEntry],

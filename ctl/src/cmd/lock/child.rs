@@ -164,7 +164,8 @@ pub(super) async fn run(
     Ok(if is_rest_gone { CommandOutcome::Stopped } else { CommandOutcome::PartlyStopped })
 }
 
-/// Waits for the command, and during a stop also for the processes that it leaves behind. Cancel safe.
+/// Waits for the command. With `orphans`, it then stops the processes that the command leaves behind, and waits for them. That wait has a
+/// time limit only if the command has exited by itself and the lock is still held. Cancel safe.
 async fn wait_for_end(
     child: &mut Child,
     orphans: Option<&mut Orphans>,

@@ -217,6 +217,8 @@ impl<'c> Contender<'c> {
         Ok(index)
     }
 
+    /// Tries the slots in turn, and returns the first attempt that is `Decided` or `Deleted`. Without one, the result is `NotYet` if any
+    /// slot had that result, and else `HeldByOther`.
     async fn try_any(&mut self, slots: &[String]) -> anyhow::Result<Attempt> {
         let mut tried = Attempt::HeldByOther;
         // Clients start with different slots, to avoid conflicts on the first one.
@@ -336,9 +338,10 @@ impl<'c> Contender<'c> {
         Ok(Some(Attempt::Decided(Acquisition::AlreadyRun(run))))
     }
 
-    /// Returns the value for a service whose successor has to wait beyond the lock delay. It includes the time of the predecessor, because
-    /// this session may end before it has waited for that one.
+    /// Returns the value for the key if a successor has to wait beyond the lock delay for this service to stop. The time also covers the
+    /// predecessor, because this session may end before the predecessor has stopped.
     fn slow_holder(&self) -> Option<SlowHolder> {
+        // This value is only for a service under `--standby`.
         self.standby?;
         let predecessor_time = self.predecessor.map_or(Duration::ZERO, |predecessor| predecessor.stops_within);
         let time = self.session.lease().stops_within().max(predecessor_time);

@@ -110,6 +110,7 @@ impl<'c> Health<'c> {
         UnitReport::parse(&check.output).is_some_and(|report| report.unit == self.holder)
     }
 
+    /// Returns a rival if this instance reports that it runs the same service under another key. The smaller key has precedence.
     fn as_rival(&self, instance: &Instance) -> Option<Rival> {
         // The last report of a silent host says nothing about the present.
         if instance.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical") {

@@ -129,9 +129,10 @@ impl HolderUnit {
         &self.directory
     }
 
-    /// Prepares what the holder needs beyond the emergency stop.
+    /// Makes two preparations that the emergency stop does not need: it allows a newer token, and links the runtime directory if its name
+    /// has backslashes.
     pub(super) fn prepare(&self) {
-        // systemd has passed a copy of this file, which it never updates.
+        // systemd passes a copy of the token file and never updates it, so a newer token is read from the original.
         let stem = self.service.name.trim_end_matches(".service");
         bearer::allow_replacement(format!("/etc/konsul/{stem}.token").into());
         // systemd takes the path in `EnvironmentFile=` for a pattern, and so drops the backslashes of an escaped name.
@@ -189,11 +190,12 @@ impl HolderUnit {
         loop {
             let left = match self.deadline.get().map(Uptime::remaining) {
                 Some(left) if !left.is_zero() => left,
+                // There is no deadline, or it has passed.
                 Some(_) | None => timeout_max,
             };
             let timeout = left.saturating_add(WATCHDOG_MARGIN).min(timeout_max);
             let microseconds = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
-            // This blocks if systemd hangs, and then only this process can stop the service.
+            // The notification has its own thread, because it blocks if systemd hangs, and then only this process can stop the service.
             let notify = move || sd_notify::notify(&[NotifyState::WatchdogUsec(microseconds), NotifyState::Watchdog]);
             if let Err(error) = spawn_blocking(notify).await.map_err(io::Error::from).flatten() {
                 self.service.output.warn(&format!("notify systemd's watchdog: {error}"));
@@ -374,16 +376,18 @@ impl HolderUnit {
     }
 
     /// Returns whether an active service has had processes, and has none now. One that never had any may only have added an address.
+    /// `had_processes` is the caller's memory between calls, which this sets when it finds processes.
     async fn has_lost_processes(&self, state: &ServiceState, had_processes: &mut bool) -> bool {
         if !state.is_active() {
             return false;
         }
         // systemd reports the end of the processes that it supervises.
         let counts_as_running = !state.is_unsupervised() || state.has_processes();
-        if counts_as_running == *had_processes {
+        let is_unchanged = counts_as_running == *had_processes;
+        if is_unchanged {
             return false;
         }
-        // The second look rules out a reload, whose processes come and go.
+        // Processes seem to have appeared or gone. A second look rules out a reload, whose processes come and go.
         let again = self.service.state().await;
         if again.has_processes() {
             *had_processes |= again.is_active();
@@ -401,6 +405,8 @@ impl HolderUnit {
         self.active_since.get().is_some_and(|since| since.elapsed() >= time)
     }
 
+    /// Logs why the service has ended, and records a failed start. If the lock follows health, a service that has started well but ended
+    /// within `PROBATION_TIME` is put on probation.
     fn note_end(&self, standby: Option<&Standby<'_>>, cause: String) {
         self.service.output.note(&cause);
         self.record_if_start_failed(standby, cause);
@@ -440,7 +446,7 @@ impl HolderUnit {
         self.deadline.set(None);
     }
 
-    /// Returns when the service has no process left. Until `kill_at`, it stops in its own way.
+    /// Stops the service, and returns when it has no process left. From `kill_at` on, its processes are killed.
     async fn stop(&self, kill_at: Option<Uptime>) {
         if let Err(error) = self.write_deadline(STOPPING_FILE) {
             self.service.output.warn(&format!("{error:#}"));
@@ -477,10 +483,11 @@ impl HolderUnit {
         state.is_running() || (!self.is_standby && state.has_job())
     }
 
-    /// Ends the processes that a stopped service has left behind.
+    /// Ends the processes that a stopped service has left behind: with SIGTERM, and after `STOP_TIME` with SIGKILL.
     async fn end_leftovers(&self, state: ServiceState) {
         if state.has_processes() {
             self.service.signal(Signal::TERM).await;
+            // Each call of `has_processes` reads the control group again.
             let ended = async {
                 while state.has_processes() {
                     sleep(POLL_INTERVAL).await;

@@ -293,6 +293,7 @@ async fn run_through_outages(
     }
 }
 
+/// Opens a session and runs the work under the lock. It then ends the session, unless the holder restarts and will continue it.
 async fn run_with_session(
     invocation: &Invocation<'_>,
     stop: &mut StopSignals,
@@ -402,7 +403,8 @@ fn released_value(
     lock_value(finished_run.as_ref())
 }
 
-/// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
+/// Prints that the command of this period has already been started, and returns the exit code. The host that ran it repeats the code of
+/// that run, so that a retry of a failed unit does not turn it into a success. Every other host succeeds.
 fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> Exit {
     let is_own = *host == host_name();
     let result = match exit_code {

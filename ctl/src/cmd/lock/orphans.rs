@@ -26,7 +26,8 @@ impl Orphans {
         Orphans { group, signalled: HashSet::new() }
     }
 
-    /// Sends SIGTERM to those outside of the group, and waits for all that can be signalled. The command has to have ended. Cancel safe.
+    /// Sends SIGTERM once to each adopted child outside the command's group. Returns when neither the group nor any child can be signalled
+    /// any more. The command has to have ended. Cancel safe.
     pub(super) async fn stop(&mut self) {
         loop {
             for child in own_children() {
@@ -36,17 +37,17 @@ impl Orphans {
                     let _ = signal_as_user_of(child, || kill_process(child, Signal::TERM));
                 }
             }
-            // A child that has just ended may have left children of its own.
-            if test_kill_process_group(self.group).is_err()
-                && own_children().into_iter().all(|child| test_kill_process(child).is_err())
-            {
+            let can_signal_group = test_kill_process_group(self.group).is_ok();
+            // The children are listed again, because one that has just ended may have left children of its own.
+            if !can_signal_group && own_children().into_iter().all(|child| test_kill_process(child).is_err()) {
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Kills all that are left, and returns whether that was permitted. The command has to have ended.
+    /// Kills the adopted children until only those are left that this process may not signal. Returns whether none is left. The command has
+    /// to have ended.
     pub(super) async fn kill(self) -> bool {
         loop {
             let children = own_children();
@@ -56,7 +57,7 @@ impl Orphans {
                     protected_count += 1;
                 }
             }
-            // Any other child ends, and passes its own children on to this process.
+            // A child that ends passes its own children on to this process, so that needs another round.
             if protected_count == children.len() {
                 return children.is_empty();
             }

@@ -80,7 +80,8 @@ impl Schedule {
         Ok(if has_ended { None } else { Some(run) })
     }
 
-    /// Returns the record of a run that begins now. A job that is started by hand need not run again.
+    /// Returns the record of a run that begins now. Only a run in a unit sets a due time for the next one, because a job that is started by
+    /// hand need not run again.
     pub(super) fn starting_run(&self) -> anyhow::Result<JobRun> {
         let now_ms = now_ms();
         // The next run is overdue when the period after the next one begins.
@@ -151,7 +152,7 @@ fn calendar_settings(files: &str) -> Vec<String> {
 /// Reads the output of `systemd-analyze calendar`. `None`: the calendar has no further time.
 fn next_elapse_ms(shown: &str) -> anyhow::Result<Option<u64>> {
     let unreadable = || format!("systemd-analyze has printed no time: {shown}");
-    // The second line is missing if the local time is UTC.
+    // Search from the end: the line "(in UTC)" follows "Next elapse", and is missing if the local time is UTC.
     let mut lines = shown.lines().rev().map(str::trim);
     let time = lines.find_map(|line| line.strip_prefix("Next elapse: ").or_else(|| line.strip_prefix("(in UTC): ")));
     let time = time.with_context(unreadable)?;

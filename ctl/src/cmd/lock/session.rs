@@ -114,8 +114,12 @@ impl<'c> Session<'c> {
     }
 
     async fn renew_or_create(&self) -> anyhow::Result<()> {
-        if !self.id().is_empty() && self.renew(&self.context.client).await.context("renew the session")? {
-            return Ok(());
+        let has_session = !self.id().is_empty();
+        if has_session {
+            let is_renewed = self.renew(&self.context.client).await.context("renew the session")?;
+            if is_renewed {
+                return Ok(());
+            }
         }
         // The session has no checks, so that a restart of the answering server does not end it.
         let seconds = |duration: Duration| format!("{}s", duration.as_secs_f64());
@@ -138,7 +142,8 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Renews a session that holds no lock yet. Returns when it has ended, or when a server refuses the renewal.
+    /// Renews a session that holds no lock yet. Returns the reason when the session has ended, or when a renewal fails after the lease's
+    /// time of trust has passed.
     pub(super) async fn keep_alive(&self) -> String {
         let mut pause = self.lease.session_ttl() / 3;
         loop {
@@ -275,13 +280,16 @@ impl<'c> Session<'c> {
         }
     }
 
+    /// Releases the lock and writes `value`. If the session has lost the lock, a job with a period still writes `value`, which is its
+    /// result, provided that the key is free and still has the record of its start.
     async fn try_release(&self, held: &HeldLock, value: &[u8]) -> anyhow::Result<()> {
         let path = Path::kv(&held.key).with_param("flags", &CONSUL_LOCK_FLAGS);
         let request = ApiRequest::put(path.clone().with_param("release", &self.id())).bytes(value.to_vec());
-        if self.urgent_client.send_for_json(&request).await? || held.exclusive_until.is_none() {
+        let is_released: bool = self.urgent_client.send_for_json(&request).await?;
+        let is_periodic_job = held.exclusive_until.is_some();
+        if is_released || !is_periodic_job {
             return Ok(());
         }
-        // A job that has outlived its session still records its result.
         if let Some(entry) = self.read(&held.key).await?
             && entry.session.is_none()
             && entry.value == held.value
@@ -311,14 +319,15 @@ fn first_failure(outcome: &TxnResponse) -> Option<&str> {
     outcome.errors.iter().flatten().next().map(|error| error.what.as_str())
 }
 
-/// Returns whether the cluster may elect a leader soon. A server that cannot be reached, or is in no cluster, is reported at once.
+/// Returns whether an election may end this error, and `ELECTION_WAIT` has not passed since `begun`. That does not apply to a server that
+/// cannot be reached, or is in no cluster.
 pub(super) fn may_elect_leader_soon(error: &anyhow::Error, begun: Instant) -> bool {
-    let may_pass = match error.downcast_ref::<ClientError>() {
+    let may_be_election = match error.downcast_ref::<ClientError>() {
         Some(ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) => true,
         // The leader failed after it received the request. A session whose id this client never received expires by itself.
         Some(error) if error.reason() == Some(ErrorReason::OutcomeUnknown) => true,
         Some(error) => error.is_leaderless(),
         None => false,
     };
-    may_pass && begun.elapsed() < ELECTION_WAIT
+    may_be_election && begun.elapsed() < ELECTION_WAIT
 }

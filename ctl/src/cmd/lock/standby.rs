@@ -122,6 +122,9 @@ impl<'c> Standby<'c> {
         status.defect = defect;
     }
 
+    /// Returns a defect of the setup: the service is not loaded, a rival runs it under another key, or its health cannot be read. A
+    /// transient error is no defect. After any other failed read, this switches to a newer token if there is one, and then reports no
+    /// defect.
     async fn find_defect(&self) -> Option<String> {
         if let Err(error) = self.service.require_loaded().await {
             return Some(error.to_string());
@@ -162,6 +165,7 @@ impl<'c> Standby<'c> {
         *status = Status { defect: status.defect.take(), ..Status::default() };
     }
 
+    /// Sends the status line to systemd and to the journal, if this standby is waiting and the line has changed.
     fn report(&self) {
         let mut status = self.status.borrow_mut();
         let Some(text) = &status.waiting_text else { return };

@@ -62,7 +62,8 @@ impl Service {
         }
     }
 
-    /// Returns the state. It retries until systemd answers, because an upgrade of systemd must not end an application.
+    /// Returns the state, and remembers the control group for `signal`. It retries until systemd answers, because an upgrade of systemd
+    /// must not end an application.
     pub(super) async fn state(&self) -> ServiceState {
         loop {
             match program::run_async("systemctl", &["show", "--property", PROPERTIES, "--", &self.name]).await {
@@ -116,12 +117,14 @@ impl Service {
     /// releasing an address or a mount that the next host needs.
     pub(super) async fn signal(&self, signal: Signal) -> bool {
         if self.control_group.borrow().is_empty() {
+            // Reading the state stores the control group.
             self.state().await;
         }
         let processes = processes_in(&self.control_group.borrow());
         // A signal to a group also reaches the processes that its members have started meanwhile.
         let groups: HashSet<ProcessGroup> = processes.into_iter().filter_map(ProcessGroup::of_process).collect();
-        // In this order, an `ExecStopPost=` line that has just begun is either spared, or not among the groups.
+        // The state is read after the groups, so that an `ExecStopPost=` line that has just begun is either spared, or not among the
+        // groups.
         let spared_session = match timeout(ANSWER_TIMEOUT, self.state()).await {
             Ok(state) => state.cleanup_session(),
             Err(_elapsed) => None,
@@ -251,7 +254,7 @@ impl ServiceState {
         if self.is_active() { self.processes().first().copied() } else { None }
     }
 
-    /// Waits until the state may have changed.
+    /// Waits until the state may have changed: for one poll interval, or until the watched process has ended if that is sooner.
     pub(super) async fn wait_for_change(&self) {
         let Some(main) = self.watched_process() else {
             return sleep(if self.is_active() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;

@@ -7,7 +7,8 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{collections::BTreeMap, env, io, path::PathBuf};
 
-/// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
+/// Returns the file with the keys. `AWS_SHARED_CREDENTIALS_FILE` comes first. If the file of the backup services is readable, it is used
+/// for their bucket, and for any bucket if the user has no file. In all other cases, the user's file is used.
 fn find_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
     if let Some(named) = variables.get("AWS_SHARED_CREDENTIALS_FILE") {
         return Some(PathBuf::from(named));
@@ -25,7 +26,7 @@ fn find_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
     Some(PathBuf::from(SERVICE_CREDENTIALS_FILE))
 }
 
-/// Returns the user's file if it has the profile that the environment names. That choice precedes the keys of the services.
+/// Returns the user's credentials file if it has the profile in `AWS_PROFILE`, unless the environment itself contains keys.
 fn user_file_with_profile() -> Option<PathBuf> {
     if env::var_os("AWS_ACCESS_KEY_ID").is_some() {
         return None;

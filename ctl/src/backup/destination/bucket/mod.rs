@@ -230,8 +230,10 @@ impl Bucket {
         self.store(style).put_opts(key, bytes.into(), mode.into()).await.map(drop)
     }
 
-    /// Uploads a file in parts. The name of an archive contains its hash, so an existing object is the same archive. It is not looked for,
-    /// because Ceph answers 403 for a missing object if the keys may list only a prefix.
+    /// Uploads a file in parts. The outer error is a failure to read the file, and the inner one comes from the store.
+    ///
+    /// The name of an archive contains its hash, so an existing object is the same archive. This does not check for one, because Ceph
+    /// answers 403 for a missing object if the keys may list only a prefix.
     async fn put_parts(
         &self,
         key: &Key,
@@ -273,8 +275,10 @@ impl Bucket {
         Ok(ObjectComparison::Same)
     }
 
-    /// Returns whether the address is a prefix, and names no object. The listing decides if it can, because keys for one prefix may not ask
-    /// for an object with the name of that prefix.
+    /// Returns whether the address is a prefix rather than an object. It is a prefix if objects are listed below it, and else an object if
+    /// one is found under its name. If neither is found, it is an empty prefix, unless the listing was refused.
+    ///
+    /// The listing comes first, because keys for one prefix may not ask for an object with the name of that prefix.
     pub(crate) async fn is_prefix(&self) -> anyhow::Result<bool> {
         let listing_refusal = match self.list().await {
             Ok(objects) if !objects.is_empty() => return Ok(true),
@@ -400,6 +404,8 @@ fn xml_element_text<'a>(document: &'a str, name: &str) -> Option<&'a str> {
     Some(text.trim())
 }
 
+/// Sends the rest of the file and completes the upload. The outer error is a failure to read the file, and the inner one comes from the
+/// store.
 async fn send_parts(
     upload: &mut dyn MultipartUpload,
     file: &fs::File,
