@@ -156,8 +156,8 @@ async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: 
     drop(timeout(DRAIN_TIMEOUT, drained).await);
 }
 
-/// Gives the state to the responder when it is recent enough. An outdated state would report that existing services do not exist,
-/// and resolvers would cache that.
+/// Gives the state to the responder when it has caught up with the leader. An outdated state would report that existing services do not
+/// exist, and resolvers would cache that. A node that was a member before its start waits for `CATCH_UP_TIMEOUT` at most.
 async fn provide_state_when_recent(responder: Rc<Responder>, member: oneshot::Receiver<Consensus>, was_member: bool) {
     // If the sender is dropped, the node is stopping.
     let Ok(consensus) = member.await else { return };

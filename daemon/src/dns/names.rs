@@ -66,6 +66,8 @@ impl CatalogNameIndex {
         Ok(!self.name_suffixes.is_empty() && self.name_suffixes.contains(&(kind, name.to_owned())))
     }
 
+    /// Reads the names again if the state has changed. A scan is expensive, so its result is reused, even if it is outdated, for a multiple
+    /// of the time that the scan took.
     fn refresh(&mut self, view: &View, guard: &AclGuard, zone: &Zone) -> Result<(), StateError> {
         let begun = Instant::now();
         if self.reuse_until.is_some_and(|until| begun < until) {
@@ -105,6 +107,7 @@ fn dotted_suffixes(name: &str) -> impl Iterator<Item = String> {
     name.match_indices('.').map(|(dot, _)| name[dot + 1..].to_ascii_lowercase())
 }
 
+/// Returns one name for each address that the client may see. The first name wins, so hosts take precedence over services.
 fn read_names_by_address(view: &View, guard: &AclGuard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
     let domain = zone.main_domain();
     let mut names = HashMap::new();

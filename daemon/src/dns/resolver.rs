@@ -268,7 +268,7 @@ pub(super) fn ptr_reply(name: Option<&Name>) -> Reply {
         }
         None => Reply { offers_recursion: true, ..Reply::non_authoritative(ResponseCode::ServFail) },
     };
-    // Any host or service may get the address.
+    // The reply is not cached, because any host or service may get this address later.
     Reply { is_cacheable: false, ..reply }
 }
 

@@ -174,7 +174,8 @@ impl Responder {
         self.consensus.get_or_init(|| consensus);
     }
 
-    /// Returns the permit to answer the pending queries. Returns `None` if they get SERVFAIL.
+    /// Returns the permit to answer the pending queries, or `None` if they get SERVFAIL. Logs when the state becomes unavailable, and when
+    /// it is available again.
     pub(super) async fn permit(&self) -> Option<ReadPermit> {
         let consensus = self.consensus.get()?;
         let permit = self.resolver.permit(consensus).await;

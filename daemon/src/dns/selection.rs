@@ -70,7 +70,8 @@ impl<'v> Selection<'v> {
         })
     }
 
-    /// Selects the instances to which `weigh` gives a weight. `weigh` receives the checks of an instance and of its host.
+    /// Selects the instances to which `weigh` gives a weight. `weigh` receives the checks of an instance and of its host. If it accepts no
+    /// instance, selects those that it rejects only because they are being drained.
     fn by_weight(
         view: &'v View,
         name: &str,

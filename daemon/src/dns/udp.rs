@@ -100,7 +100,8 @@ pub(super) struct ReplySender {
 }
 
 impl ReplySender {
-    /// Sends a reply, if there is one. Does not wait for recursors.
+    /// Sends a reply, if there is one. A reply that needs a recursor is completed and sent by a task of its own, so the caller does not
+    /// wait for it.
     pub(super) async fn send(&self, admission: &QueryAdmission, query: &[u8], reply: &mut [u8], arrived: Datagram) {
         let Some(unfinished) = admission.pending_recursion(query, reply, arrived.client) else {
             return self.send_now(reply, &arrived).await;
@@ -134,17 +135,17 @@ pub(super) fn enable_pktinfo(socket: &std::net::UdpSocket) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Receives a query. Returns `None` if it has no address to reply to.
+/// Receives a query. Returns `None` if it has no address to reply to. On a wildcard socket, also reads the queried address from the control
+/// messages.
 pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -> io::Result<Option<Datagram>> {
-    let mut control = if is_wildcard { nix::cmsg_space!(in6_pktinfo) } else { Vec::new() };
+    let mut control_buffer = if is_wildcard { nix::cmsg_space!(in6_pktinfo) } else { Vec::new() };
+    control_buffer.resize(control_buffer.capacity(), 0);
+    let control = if is_wildcard { Some(control_buffer.as_mut_slice()) } else { None };
     let mut slices = [IoSliceMut::new(query)];
-    control.resize(control.capacity(), 0);
-    let control = if is_wildcard { Some(control.as_mut_slice()) } else { None };
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, control, MsgFlags::MSG_DONTWAIT)?;
     let Some(source_address) = message.address else { return Ok(None) };
     let Some(client) = ip_of(&source_address) else { return Ok(None) };
-    let destination_ip =
-        if is_wildcard { message.cmsgs()?.find_map(|message| pktinfo_destination(&message)) } else { None };
+    let destination_ip = if is_wildcard { message.cmsgs()?.find_map(|cmsg| pktinfo_destination(&cmsg)) } else { None };
     Ok(Some(Datagram { len: message.bytes, source_address, client, destination_ip }))
 }
 

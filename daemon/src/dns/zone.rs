@@ -180,6 +180,7 @@ pub(super) fn subdomain<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: 
     Name::from_labels(labels).ok()?.append_domain(domain).ok()
 }
 
+/// Parses the labels that name a service: `_name._tag` (RFC 2782), `name` or `tag.name`.
 fn service(parts: &[String]) -> NameSubject {
     if let [name, tag] = parts
         && let Some(name) = name.strip_prefix('_')

@@ -181,7 +181,8 @@ fn unescape_string(inner: &[u8]) -> Cow<'_, [u8]> {
     })
 }
 
-/// Decodes the character after `\u`. Returns it with the number of bytes read: a surrogate pair consists of two escapes.
+/// Decodes the character after `\u`. Returns it with the number of bytes read: 4 for `XXXX`, or 10 for the surrogate pair `XXXX\uXXXX`. A
+/// surrogate without its partner becomes the replacement character.
 fn decode_unicode_escape(rest: &[u8]) -> (char, usize) {
     let first = code_unit(rest).expect("checked: four hexadecimal digits");
     let is_high_surrogate = (0xd800..0xdc00).contains(&first);
@@ -321,6 +322,7 @@ impl SyntaxChecker<'_> {
         Ok(())
     }
 
+    /// Checks the string whose opening quote is at the offset, and moves behind its closing quote.
     fn check_string(&mut self) -> Result<(), String> {
         self.offset += 1;
         loop {

@@ -133,7 +133,7 @@ fn go_type(schema: &Schema) -> String {
     }
 }
 
-/// Describes a Go type to readers who do not know Go.
+/// Describes a Go type, or the kind of a value that was found, to readers who do not know Go.
 fn describe_type(go_type: &str) -> &str {
     match go_type {
         "string" => "a text",
@@ -143,6 +143,7 @@ fn describe_type(go_type: &str) -> &str {
         "[]object" => "a list of tables",
         "map[string]string" => "a table of texts",
         other if other == "object" || other.starts_with("map") => "a table",
+        // A value such as `number 1.5` is shown as its digits. The remaining types are numeric.
         other => other.strip_prefix("number ").unwrap_or("a number"),
     }
 }
@@ -386,6 +387,7 @@ pub(crate) fn parse_with_matching<'j, T: JsonType<'j>>(text: &'j [u8], names: Na
 pub(crate) fn parse_konsul_body<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String> {
     let text: &[u8] = if text.trim_ascii().is_empty() { b"{}" } else { text };
     let object = parse_body(text).map_err(|error: JsonError| error.human_readable_message())?;
+    // The text is parsed again, because `object` does not show whether a required field was given or has its default.
     let given: Map<String, Schema> = serde_json::from_slice(text).unwrap_or_default();
     let schema = T::schema();
     for required in schema["required"].as_array().into_iter().flatten().filter_map(Schema::as_str) {
@@ -402,18 +404,20 @@ fn parse_value(text: &[u8]) -> Result<Value<'_>, JsonError> {
 }
 
 impl<'j, T: Object<'j>> JsonType<'j> for T {
+    /// Reads an object, by offering each member of the JSON to all fields of `T`. A member that matches no field is an error, unless it is
+    /// `null` or `T` ignores unknown fields.
     fn read(value: Value<'j>, context: FieldContext) -> Result<T, JsonError> {
         let mut members = value.fields().ok_or_else(|| context.type_mismatch::<T>(value))?;
         let mut object = T::default();
         let context = FieldContext { go_struct_name: T::GO_NAME, ..context };
         while let Some((name, value)) = members.next_field() {
-            let mut list = FieldVisitor::new(context, Some((name, value)));
-            object.visit_fields(&mut list);
-            if let Some(read_result) = list.read_result {
+            let mut visitor = FieldVisitor::new(context, Some((name, value)));
+            object.visit_fields(&mut visitor);
+            if let Some(read_result) = visitor.read_result {
                 read_result?;
             } else if !T::IGNORES_UNKNOWN
                 && !value.is_null()
-                && let Some((name, _)) = list.input_field
+                && let Some((name, _)) = visitor.input_field
             {
                 let name = String::from_utf8_lossy(&name).into_owned();
                 return Err(JsonError::new(value, JsonErrorKind::UnknownField { object: T::GO_NAME, name }));

@@ -39,7 +39,8 @@ pub(crate) struct Pattern {
     pub(crate) match_steps_per_byte: u64,
 }
 
-/// The parser limits the depth of this recursion.
+/// Counts the nodes of an expression as if its counted repetitions were written out: `a{3}` contains `a` three times. The parser limits the
+/// depth of this recursion.
 fn count_expanded_nodes(tree: &Ast) -> u64 {
     let sum = |trees: &[Ast]| trees.iter().map(count_expanded_nodes).fold(0, u64::saturating_add);
     let inside = match tree {
@@ -80,6 +81,8 @@ impl Compiler {
         self.compile_with_cost(text).map(|pattern| pattern.regex)
     }
 
+    /// Compiles an expression with the meaning that it has in Go, and estimates the cost of a match. Subtracts its large classes from the
+    /// limit of this compiler.
     pub(crate) fn compile_with_cost(&mut self, text: &str) -> Result<Pattern, RegexpError> {
         if text.len() > PATTERN_BYTES_MAX {
             return Err(RegexpError::TooLarge);
@@ -130,7 +133,8 @@ impl PatternAnalysis {
         }
     }
 
-    /// The replacements are also valid inside of brackets.
+    /// Records the replacement for `\d`, `\s`, `\w` or a negation of these, because Go defines them for ASCII only. The replacements are
+    /// also valid inside of brackets.
     fn record_escape(&mut self, class: &ClassPerl) {
         let replacement = match (&class.kind, class.negated) {
             (ClassPerlKind::Digit, false) => "[0-9]",
@@ -173,6 +177,7 @@ impl ast::Visitor for PatternAnalysis {
         Ok(())
     }
 
+    /// Visits an item inside of brackets: records its replacement if it is an escape such as `\d`, and counts it if it is a large class.
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
         let is_large = match item {
             ClassSetItem::Perl(class) => {

@@ -35,6 +35,7 @@ impl AuditedOperation {
     ) -> AuditedOperation {
         let actor = context.audit_name(request);
         let client_address = request.client.to_string();
+        // This outcome is recorded if the operation is dropped before it has a result.
         let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
         AuditedOperation {
             audit: context.cluster.audit.clone(),
@@ -127,7 +128,8 @@ pub(crate) fn log_without_audit_row(
     context.cluster.audit.log_only(&Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 
-/// Moves leadership to the named member, or to the best follower.
+/// Moves leadership to the named member, or to the best follower. Returns the old leader, the new leader, and the time that the transfer
+/// took.
 pub(crate) async fn transfer_leadership(
     context: &MemberContext,
     request: &ApiRequest<'_>,

@@ -40,17 +40,17 @@ impl ClusterInfo {
 pub(crate) struct ClusterInfoCache(Mutex<Option<(ClusterInfo, Instant)>>);
 
 impl ClusterInfoCache {
-    /// Returns the contacts. `read`: reads the current ones.
+    /// Returns the cached information if it is younger than `CACHE_AGE_MAX`. If not, calls `read` and caches its result.
     pub(crate) fn get<E>(&self, read: impl FnOnce() -> Result<ClusterInfo, E>) -> Result<ClusterInfo, E> {
         let cached = lock(&self.0).clone();
-        if let Some((contacts, read_at)) = cached
+        if let Some((info, read_at)) = cached
             && read_at.elapsed() < CACHE_AGE_MAX
         {
-            return Ok(contacts);
+            return Ok(info);
         }
-        let contacts = read()?;
-        *lock(&self.0) = Some((contacts.clone(), Instant::now()));
-        Ok(contacts)
+        let info = read()?;
+        *lock(&self.0) = Some((info.clone(), Instant::now()));
+        Ok(info)
     }
 }
 

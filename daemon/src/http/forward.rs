@@ -102,7 +102,8 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
     }
 }
 
-/// Sends a read that does not wait, and begins to keep its response current.
+/// Sends a read that does not wait. If the response is from this datacenter and clients repeat the read, begins to keep the response
+/// current. That needs a leader and a route that can be refreshed.
 async fn read_at_once(
     via: Forwarding<'_>,
     route: &Route,

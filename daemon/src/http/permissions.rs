@@ -142,6 +142,7 @@ pub(crate) fn required_permission(acl: RequiredPermission) -> Option<(Resource, 
             return None;
         }
     };
+    // Only these three resources are checked for a whole route. For keys, for example, the permission depends on the name.
     matches!(resource, Resource::Acl | Resource::Agent | Resource::Operator).then_some((resource, level))
 }
 
@@ -154,7 +155,7 @@ impl MemberContext {
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
     pub(crate) async fn fresh_acl_guard(&self, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
-        // An error may be due to a token that this node does not know yet.
+        // The local state suffices only if it allows everything. An error is ignored, because this node may not know the token yet.
         if let Ok(guard) = self.acl_guard(request)
             && guard.allows_all()
         {
@@ -164,8 +165,8 @@ impl MemberContext {
         Ok(self.cluster.acl.guard_for(&request.caller, &view)?)
     }
 
-    /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
-    /// switched on since.
+    /// Reads the permissions of the client through the leader. Unlike `fresh_acl_guard`, it does so even if access control is off as far as
+    /// this node knows, because it may have been switched on since.
     async fn acl_guard_via_leader(&self, route: &Route, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
         // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
         if route.writes_state == WritesState::No && !self.leader_contact().is_leader_known {
@@ -176,9 +177,9 @@ impl MemberContext {
         }
         match self.cluster.consensus.permit(Consistency::Leader).await {
             Ok(permit) => Ok(self.cluster.acl.guard_for(&request.caller, &self.cluster.consensus.view(&permit)?)?),
-            // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
-            // a leader.
             Err(error) => {
+                // If access control is off here, the client is admitted, so that requests that only concern this node still work. This is
+                // safe, because the cluster cannot change without a leader.
                 let guard = self.acl_guard(request)?;
                 if guard.allows_all() { Ok(guard) } else { Err(error.into()) }
             }
@@ -240,8 +241,8 @@ impl MemberContext {
         if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
             self.restrict_to_admins(request, guard, resource, name)?;
         }
-        // Join tokens and restores could also be used to gain permissions later.
         if resource == Resource::Acl {
+            // This is enforced in watch mode, too. Join tokens and restores could also be used to gain permissions later.
             guard.require_acl_permission(level)?;
         } else {
             guard.require(resource, name.as_bytes(), level)?;
@@ -390,10 +391,11 @@ impl ClientProposer {
         ClientProposer { keep_history, ..self }
     }
 
-    /// Describes the client for the history of keys; `None`: the cluster version has no history.
+    /// Describes the client for the history of keys, and decides whether old values are kept. Returns `None` if the cluster version has no
+    /// history.
     fn history_attribution(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
         let version = self.consensus.state().cluster_clock().cluster_version();
-        // A command that needs the history names its author in any case, and is then refused because of the version.
+        // A command that requires the history gets an attribution even on an old version, so that it is refused because of the version.
         if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
             return None;
         }
@@ -405,7 +407,7 @@ impl ClientProposer {
             (None, ClientOrigin::AdminSocketUser(id)) => Author::UnixUser(*id),
             (None, ClientOrigin::ReceivingHost(name)) => Author::AnonymousViaNode(name),
         };
-        // Deletions must free space when it is short.
+        // When disk space is short, old values are kept only if that is required, so that deletions free space.
         let lacks_space =
             self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_space_for_key_history();
         let keep_history = if lacks_space { KeepHistory::Never } else { self.keep_history };
@@ -495,7 +497,8 @@ impl ClientProposer {
         Err(ApiError::conflict(text).into())
     }
 
-    /// Checks the permissions of the client.
+    /// Checks the permissions of the client with `allows`, and returns what the state machine needs to detect a later revocation. A client
+    /// that may do everything skips `allows`, except for a change of access control.
     fn authorize<E: From<ApiError>>(
         &self,
         view: &View,

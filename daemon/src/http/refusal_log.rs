@@ -25,7 +25,7 @@ pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, bod
     drop(limiter);
     let name = text_for_log(&registered_name(body));
     let why = text_for_log(&error.to_string());
-    // The text has lost the accessor, which looks like a secret.
+    // The accessor is logged separately, because `text_for_log` removes it from the text: it looks like a secret.
     let token =
         if let ApiError::Denied(denied) = error { Some(Uuid::from_bytes(denied.accessor).to_string()) } else { None };
     tracing::warn!(name, why, token, from = request.client.to_string(), "a registration was refused");

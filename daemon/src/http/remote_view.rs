@@ -54,18 +54,18 @@ impl AgentNode {
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
         let guard = self.acl_guard(request, Duration::ZERO).await?;
         let name = if resource == Resource::Agent { request.node_name } else { "" };
-        if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
-            if guard.allows_all() {
-                if route.template() == RELOAD_PATH
-                    && self.administration_policy(request).await? == AdminAccess::Everyone
-                {
-                    return Ok(());
-                }
-                return Err(admin_only_error(&self.host, "do this", "; or switch access control on"));
-            }
+        if level != Level::Write || matches!(request.client, Client::AdminSocket(_)) {
+            return Ok(guard.require(resource, name.as_bytes(), level)?);
+        }
+        // The request is a write by a client that is no administrator.
+        if !guard.allows_all() {
             return Ok(guard.require_even_in_watch_mode(resource, name.as_bytes(), level)?);
         }
-        Ok(guard.require(resource, name.as_bytes(), level)?)
+        // Access control is off. Only a reload is allowed, and only if the cluster lets every client administer it.
+        if route.template() == RELOAD_PATH && self.administration_policy(request).await? == AdminAccess::Everyone {
+            return Ok(());
+        }
+        Err(admin_only_error(&self.host, "do this", "; or switch access control on"))
     }
 
     async fn administration_policy(&self, request: &ApiRequest<'_>) -> Result<AdminAccess, ApiError> {
@@ -86,7 +86,9 @@ impl AgentNode {
         AclGuard::for_agent_client(permissions, &self.permissions.unreported_refusals, self.host.clock)
     }
 
-    /// Uses known permissions of any age, because this host learns of each loss. Only a refusal asks again, to learn of a gain.
+    /// Returns the permissions for a read of this service. Outside watch mode, cached permissions of any age suffice if they allow the
+    /// read, because this host learns of every revocation. If they hide the service, a server is asked, because a permission may have been
+    /// granted since.
     async fn guard_to_read(&self, request: &ApiRequest<'_>, service: &str) -> Result<AclGuard, ApiError> {
         if matches!(request.client, Client::AdminSocket(_)) {
             return Ok(AclGuard::ALLOW_ALL);
@@ -94,7 +96,7 @@ impl AgentNode {
         let known = self.permissions_of(request, Duration::MAX, STALE_PERMISSIONS_PATH).await?;
         let guard = self.guard_with(&known);
         let age_max = if known.watched {
-            // Nothing is refused in this mode, but old permissions would report one as missing that was granted since.
+            // Watch mode refuses nothing, but old permissions would report a permission as missing that was granted since.
             PERMISSIONS_AGE_MAX
         } else if guard.hides(Resource::Service, service) {
             Duration::ZERO
@@ -289,7 +291,7 @@ impl ServerApi for AgentNode {
                 }
                 None => ("/v1/internal/agent/leave", Vec::new()),
             };
-            // This host may learn that it was removed before the response arrives.
+            // The flag is set before the call, because this host may learn of its removal before the response arrives. A failure resets it.
             self.is_leaving.store(member.is_none(), Ordering::Relaxed);
             let response = self.call_server(request, Method::POST, path, body.into()).await.and_then(error_for_status);
             self.is_leaving.store(member.is_none() && response.is_ok(), Ordering::Relaxed);

@@ -41,7 +41,8 @@ pub(super) struct ClientLimits {
     pub(super) dnssec_ok: bool,
 }
 
-/// Returns whether a message is the reply to this query. Some servers omit the question in an error.
+/// Returns whether a message is the reply to this query: it has the same id, is marked as a response, and repeats the question or is an
+/// error without one.
 pub(super) fn is_reply_to(query: &[u8], message: &[u8]) -> bool {
     if message.len() < HEADER_BYTES || message[..2] != query[..2] || message[2] & FLAG_RESPONSE == 0 {
         return false;
@@ -51,6 +52,7 @@ pub(super) fn is_reply_to(query: &[u8], message: &[u8]) -> bool {
     {
         return repeated.eq_ignore_ascii_case(asked);
     }
+    // Some servers omit the question in an error.
     message[QUESTION_COUNT] == [0, 0] && error_code(message).is_some()
 }
 

@@ -160,20 +160,24 @@ impl RecursorServers {
         }
     }
 
+    /// Probes a server in rounds, and records the best result of each round as its health. Ends if the server is up after the pause that
+    /// follows a round.
     async fn probe_until_up(self: Rc<Self>, server: Rc<Server>) {
         loop {
             let questions = self.probe_questions();
             let mut health = Health::Silent;
             // Twice, because a datagram may be lost.
             for question in questions.iter().chain(&questions) {
-                if health != Health::Up {
-                    health = health.max(probe(server.address, question).await);
+                health = health.max(probe(server.address, question).await);
+                if health == Health::Up {
+                    break;
                 }
             }
             self.set_health(&server, health);
             sleep(PROBE_INTERVAL).await;
             if server.health.get() == Health::Up {
-                return server.is_probed.set(false);
+                server.is_probed.set(false);
+                return;
             }
         }
     }
@@ -262,7 +266,8 @@ async fn open_socket(server: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Removes EDNS from the query and asks again, if the server does not understand it (RFC 6891, 6.2.2).
+/// Sends the query and returns the reply. If the server does not understand EDNS, removes it from `query` and asks once more (RFC 6891,
+/// 6.2.2).
 async fn ask_over_udp(socket: UdpSocket, server: SocketAddr, query: &mut Message) -> io::Result<Vec<u8>> {
     socket.connect(server).await?;
     loop {

@@ -79,6 +79,8 @@ impl From<Nanos> for Duration {
 }
 
 impl JsonType<'_> for Nanos {
+    /// Reads a number of nanoseconds, or a text such as `10s`. In a file, a small number other than 0 is refused, because it probably lacks
+    /// its unit.
     fn read(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
         if value.kind() == Kind::Number {
             let nanos = i64::read(value, field)?;

@@ -33,6 +33,8 @@ impl RegexTimeBudget {
         RegexTimeBudget(time)
     }
 
+    /// Returns whether the pattern matches, and subtracts the time that this took. A match cannot be interrupted, so it is refused if its
+    /// worst case exceeds the remaining time.
     pub(super) fn try_match(&mut self, pattern: &Pattern, text: &str) -> Result<bool, BudgetExceeded> {
         let steps = pattern.match_steps_per_byte.saturating_mul(to_u64(text.len()) + 1);
         if Duration::from_nanos(steps.saturating_mul(MATCH_STEP_NS_MAX)) > self.0 {

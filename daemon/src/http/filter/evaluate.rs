@@ -48,7 +48,8 @@ fn try_all(results: impl Iterator<Item = Result<bool, BudgetExceeded>>) -> Resul
 }
 
 impl Comparison {
-    /// Evaluates the comparison. `value` is where the steps begin; `None` means that it is empty and therefore not in the JSON.
+    /// Follows `steps` from `value`, and evaluates the comparison at their end. In a list of records, one matching element is enough.
+    /// `value` is `None` if it is empty and therefore not in the JSON.
     fn evaluate(
         &self,
         value: Option<Value<'_>>,

@@ -133,6 +133,8 @@ impl<'t> Parser<'t> {
         self.operator_chain("and", Self::not_expression, Expression::All)
     }
 
+    /// Parses parts that are separated by `word`, such as `a and b and c`. Returns a single part as it is, and combines several with
+    /// `join`.
     fn operator_chain(
         &mut self,
         word: &'static str,
@@ -148,11 +150,12 @@ impl<'t> Parser<'t> {
                 && let Some(next) = part(self)?
             {
                 parts.push(next);
-                continue;
+            } else {
+                self.offset = before;
+                break;
             }
-            self.offset = before;
-            return Ok(if parts.len() == 1 { parts.pop() } else { Some(join(parts)) });
         }
+        Ok(if parts.len() == 1 { parts.pop() } else { Some(join(parts)) })
     }
 
     fn not_expression(&mut self) -> RuleResult<Expression> {
@@ -167,6 +170,7 @@ impl<'t> Parser<'t> {
         self.group_expression()
     }
 
+    /// Parses an expression in parentheses, or else a comparison.
     fn group_expression(&mut self) -> RuleResult<Expression> {
         let start = self.offset;
         if self.take_word("(") {
@@ -266,6 +270,7 @@ impl<'t> Parser<'t> {
         None
     }
 
+    /// Parses a path such as `Service.Meta["key"]` into its names. Each name after the first follows a dot or is in brackets.
     fn selector(&mut self) -> RuleResult<Vec<String>> {
         let Some(first) = self.identifier() else { return Ok(None) };
         let mut names = vec![first.to_owned()];
@@ -345,6 +350,8 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Parses a string in double quotes, which may contain escapes, or a raw string in backticks. The string ends at the first closing
+    /// quote, even after a backslash.
     fn string(&mut self) -> RuleResult<String> {
         let start = self.offset;
         let is_raw = self.take_word("`");
@@ -352,12 +359,12 @@ impl<'t> Parser<'t> {
             return Ok(None);
         }
         let quote = if is_raw { '`' } else { '"' };
-        let inner = &self.text[self.offset..];
-        let Some(length) = inner.find(quote) else {
+        let rest = &self.text[self.offset..];
+        let Some(length) = rest.find(quote) else {
             self.offset = self.text.len();
             return Err(self.error("string", "Unterminated string literal"));
         };
-        let inner = &inner[..length];
+        let inner = &rest[..length];
         let text = if is_raw { Some(inner.replace('\r', "")) } else { unescape_string(inner) };
         if text.is_none() {
             self.offset = start;

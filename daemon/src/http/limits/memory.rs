@@ -79,10 +79,13 @@ impl MemoryBudget {
     pub(crate) fn reserve(&self, bytes: usize, bytes_max: Option<usize>) -> Result<Reservation, MemoryFull> {
         let bytes_max = self.bytes_max(bytes_max);
         let bytes = bytes.min(bytes_max / 4);
-        let allowed = if bytes <= SMALL_REQUEST_BYTES_MAX { bytes_max } else { bytes_max - bytes_max / 4 };
-        let (reservation, before) = self.force_reserve(bytes);
-        if before + bytes > allowed {
-            return Err(MemoryFull { used_bytes: before, bytes_max });
+        let kept_for_small_requests = bytes_max / 4;
+        let usable_bytes =
+            if bytes <= SMALL_REQUEST_BYTES_MAX { bytes_max } else { bytes_max - kept_for_small_requests };
+        let (reservation, used_before) = self.force_reserve(bytes);
+        if used_before + bytes > usable_bytes {
+            // Dropping the reservation releases it again.
+            return Err(MemoryFull { used_bytes: used_before, bytes_max });
         }
         Ok(reservation)
     }

@@ -46,7 +46,8 @@ fn describe_server(context: &MemberContext, id: u64, info: &NodeInfo) -> AgentMe
     }
 }
 
-/// Gives a member its address in the catalog, which clients use for their own services. A different one for other nodes becomes a tag.
+/// Gives a member its address in the catalog, because clients use that address for their own services. If this replaces the address at
+/// which other nodes reach the member, that address is kept as a tag.
 fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMember, ApiError> {
     if let Some(node) = view.node(&member.name)?.map(|row| row.value)
         && node.address != member.addr

@@ -78,11 +78,11 @@ impl ServerApi for MemberContext {
             let (op, node) = match member {
                 Some(name) => {
                     members::require_failed_host(&members::list_servers_and_agents(self).await?, name)?;
-                    let members = consensus.status().members;
-                    let Some(known) = find_by_name(&members, name, |known| &known.peer.info.name) else {
+                    let servers = consensus.status().members;
+                    let Some(server) = find_by_name(&servers, name, |server| &server.peer.info.name) else {
                         return membership::remove_agent(self, request, name).await;
                     };
-                    (MembershipOp::Remove, known.peer.id)
+                    (MembershipOp::Remove, server.peer.id)
                 }
                 None => (MembershipOp::Leave, consensus.identity().node_id),
             };

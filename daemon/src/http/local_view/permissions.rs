@@ -36,13 +36,15 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         }
     }
 
-    /// Checks the permission to change the service with this id. A client that may change no service does not learn whether a hidden one
-    /// exists.
+    /// Checks the permission to change the service with this id. An unknown id passes, unless that would let a client that may change no
+    /// service find hidden ones by guessing their ids.
     fn authorize_existing_service(&self, id: &str) -> Result<(), ApiError> {
         let guard = &self.guard;
         let name = self.host_registrations.service_name(self.host, id)?;
-        let is_guess = guard.hides_id(Resource::Service, name) && !guard.allows_writing_any(Resource::Service);
-        if is_guess {
+        let must_hide_existence =
+            guard.hides_id(Resource::Service, name) && !guard.allows_writing_any(Resource::Service);
+        if must_hide_existence {
+            // The refusal names the id, so it is the same whether a hidden service exists or not.
             guard.require(Resource::Service, id.as_bytes(), Level::Write)?;
         } else if let Some(name) = name {
             guard.require(Resource::Service, name.as_bytes(), Level::Write)?;
@@ -50,12 +52,15 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         Ok(())
     }
 
-    /// Refuses a client that may change no check, unless it may see whether this one exists.
+    /// Keeps a client from finding hidden checks by guessing their ids. If the client may not see whether this check exists, it needs the
+    /// permission to write the host or at least one service.
     fn refuse_guessed_check(&self, id: &str) -> Result<(), ApiError> {
         let PermissionChecker { guard, host_registrations: rows, host } = self;
         let is_hidden = match rows.service_of_check(host, id)? {
+            // The check belongs to the host.
             Some("") => guard.hides(Resource::Node, host),
             Some(service_id) => guard.hides_id(Resource::Service, rows.service_name(host, service_id)?),
+            // There is no such check. The id could belong to the host or to any service.
             None => guard.hides(Resource::Node, host) || guard.hides_id(Resource::Service, None),
         };
         if is_hidden && !guard.allows_writing_any(Resource::Service) {

@@ -56,18 +56,19 @@ pub(super) fn admit<'l>(
 
 /// Counts the response to a read in the quota until it is sent, which may take long over a slow link.
 pub(super) fn finish(host: &HostContext, link: &LinkClient, route: &Route, response: ApiResult) -> ApiResult {
-    // The link was removed during the request. Its client must not conclude that its own token was.
+    // An unknown token means that the link was removed during the request. Its client must not conclude that its own token was deleted.
     let response =
         response.map_err(|error| if let ApiError::UnknownToken = error { ApiError::UnknownAgent } else { error })?;
     if route.method != Method::Get || is_probe(route.template()) {
         return Ok(response);
     }
-    let counted =
-        |bytes: Bytes| link.quota.reserve(bytes.len(), host.limits.memory_bytes_max()).map(|it| it.attach(bytes));
+    let count_in_quota = |bytes: Bytes| {
+        link.quota.reserve(bytes.len(), host.limits.memory_bytes_max()).map(|reservation| reservation.attach(bytes))
+    };
     let (head, body) = response.into_parts();
     let body = match body {
-        Body::Full(bytes) => Body::Full(counted(bytes)?),
-        Body::FullUnbudgeted(bytes) => Body::FullUnbudgeted(counted(bytes)?),
+        Body::Full(bytes) => Body::Full(count_in_quota(bytes)?),
+        Body::FullUnbudgeted(bytes) => Body::FullUnbudgeted(count_in_quota(bytes)?),
         Body::Stream(pieces) => Body::Stream(pieces),
     };
     Ok(Response::from_parts(head, body))

@@ -216,7 +216,8 @@ async fn route_request(
     (at, response)
 }
 
-/// Compresses a response, unless another client has the same one. While the node stops, a large response is sent uncompressed.
+/// Replaces the body of a response by `bytes` in compressed form. Clients that get the same response share one compression. While the node
+/// stops, a large response stays uncompressed.
 async fn compress(node: NodeState<'_>, response: &mut Response<Body>, bytes: Bytes) {
     let workers: Option<&Workers> = match node {
         NodeState::Member(context) => Some(&context.large_reader.large_responses.workers),
@@ -224,15 +225,15 @@ async fn compress(node: NodeState<'_>, response: &mut Response<Body>, bytes: Byt
         NodeState::NotYetMember(..) => None,
     };
     let body_bytes = bytes.len();
-    let work = move || Bytes::from(gzip::compress(&bytes, Compression::fast()));
-    let run = || async move {
+    let compress_body = move || Bytes::from(gzip::compress(&bytes, Compression::fast()));
+    let run_compression = || async move {
         match workers {
-            Some(workers) => workers.run_unless_small(body_bytes, work).await.ok_or_else(ApiError::stopping),
-            None => Ok(work()),
+            Some(workers) => workers.run_unless_small(body_bytes, compress_body).await.ok_or_else(ApiError::stopping),
+            None => Ok(compress_body()),
         }
     };
     let gzip::SharedCompressedBody(shared) = response.extensions_mut().remove().unwrap_or_default();
-    if let Ok(compressed) = shared.get_or_try_init(run).await {
+    if let Ok(compressed) = shared.get_or_try_init(run_compression).await {
         gzip::replace_body(response, compressed.clone());
     }
 }
@@ -365,7 +366,8 @@ fn record_missing_permission(node: NodeState<'_>, client: &Client, denied: &Deni
     }
 }
 
-/// Describes the contact to the leader, unless the response is that of another datacenter, which has described its own.
+/// Adds the headers about this node's contact to its leader. A response from another datacenter keeps the headers of that datacenter,
+/// unless it is a server error. Only a proxy gets the header that marks such a response.
 fn add_leader_headers(context: &MemberContext, route: &Route, request: &ApiRequest<'_>, response: &mut Response<Body>) {
     if response.headers().contains_key(name::FROM_OTHER_DATACENTER) {
         if !request.client.is_proxy() {
@@ -412,8 +414,8 @@ async fn handle_before_join(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     match route.handler {
-        Handler::AboutProcess(response) => return response(NodeState::NotYetMember(waiting, context), request),
-        Handler::OnAnyNode { before_join: response, .. } => return response(waiting, request, body).await,
+        Handler::AboutProcess(handler) => return handler(NodeState::NotYetMember(waiting, context), request),
+        Handler::OnAnyNode { before_join: handler, .. } => return handler(waiting, request, body).await,
         Handler::StateQuery(_) | Handler::OnMember(_) | Handler::AgentApi(_) | Handler::QueueableChange => {}
     }
     match waiting.wait_for_membership(context).await {

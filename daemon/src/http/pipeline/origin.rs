@@ -122,23 +122,24 @@ fn hosts_file_defines(hosts: &str, name: &str) -> bool {
     })
 }
 
-/// Returns the origin of the page that sends this request, if it differs from that of this node.
+/// Returns the origin of the page that sends this request, unless it is that of this node or its host is in `allowed`. The header
+/// `Sec-Fetch-Site` decides if it is present. Without it, `Origin` is compared with `Host`.
 fn foreign_origin<'h>(headers: &'h HeaderMap, allowed: &[String]) -> Option<&'h str> {
     let origin = headers.get(ORIGIN).map(header_text);
-    let host = origin.and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
-    if host.is_some_and(|host| allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(strip_port(host)))) {
+    let origin_host = origin.and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
+    if origin_host.is_some_and(|host| allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(strip_port(host)))) {
         return None;
     }
-    let foreign = Some(origin.filter(|origin| *origin != "null").unwrap_or("another site"));
+    let shown_origin = origin.filter(|origin| *origin != "null").unwrap_or("another site");
     match headers.get("sec-fetch-site").map(HeaderValue::as_bytes) {
         // `none`: the user entered the address, and no page sends the request.
         Some(b"same-origin" | b"none") => None,
         // Another port of the same host is `same-site`.
-        Some(_) => foreign,
+        Some(_) => Some(shown_origin),
         // Browsers send this header only to https and to this host. Behind a proxy, `Host` may be the name that the proxy uses for this
         // node.
         None => match origin {
-            Some(origin) if !is_same_origin(origin, headers.get(HOST).map(header_text)) => foreign,
+            Some(origin) if !is_same_origin(origin, headers.get(HOST).map(header_text)) => Some(shown_origin),
             Some(_) | None => None,
         },
     }

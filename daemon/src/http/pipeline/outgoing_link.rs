@@ -48,7 +48,9 @@ pub(super) fn refuse_local_route(
     if !route.checks_datacenter() || route.crosses_links() || request.caller.is_via_link() {
         return Ok(());
     }
-    if context.cluster.consensus.state().view()?.linked_datacenters()?.iter().any(|name| name.as_bytes() == named) {
+    let is_linked =
+        context.cluster.consensus.state().view()?.linked_datacenters()?.iter().any(|name| name.as_bytes() == named);
+    if is_linked {
         return Err(ApiError::refused_with_500(
             "No path to datacenter: links carry only reads of the catalog, and requests for keys",
         ));
@@ -122,7 +124,7 @@ impl LinkedRequest<'_> {
         let guard = context.cluster.acl.guard_in_datacenter(&request.caller, Some(datacenter), &view)?;
         let level = if route.method == Method::Get { Level::Read } else { Level::Write };
         let checked = guard.require(resource, request.path_suffix, level);
-        // Lists are filtered instead.
+        // A list is filtered instead of refused, so the result of the check is ignored.
         let is_list = route.method == Method::Get
             && (resource != Resource::Key || request.query.has("recurse") || request.query.has("keys"));
         if is_list { Ok(()) } else { Ok(checked?) }
@@ -188,12 +190,14 @@ impl LinkedRequest<'_> {
         }
     }
 
-    /// Adds what an agent needs to cache the response. It compares the index with the revocations of this cluster.
+    /// Prepares the response to a read for an agent: adds the headers that say how long the agent may cache it, and encodes it as a
+    /// difference if possible. The headers have an index of this cluster, because the agent compares it with the revocations here.
     async fn finish_read(&self, mut response: Response<Body>, grant: &Grant, target: &Uri) -> ApiResult {
         if self.request.client.agent().is_none() {
             return Ok(response);
         }
-        // An agent before 1.0.0 makes no offer. It would take its contact to this server for that to the other datacenter.
+        // An agent before 1.0.0 makes no offer and must not cache: it would mistake contact to this server for contact to the other
+        // datacenter.
         let Some(offer) = Offer::from_headers(self.request.headers) else { return Ok(response) };
         let validity = CacheValidity { state_index: grant.state_index, token_ttl: self.token_ttl(&grant.link) };
         validity.write_headers(response.headers_mut());
@@ -204,7 +208,8 @@ impl LinkedRequest<'_> {
         Ok(response)
     }
 
-    /// Returns the response of the other datacenter or the error of the link, with the grant by which an agent judges its last response.
+    /// Returns the response of the other datacenter. If the link is down, that error becomes a response, too. Both get a header with the
+    /// index of the link's policy, from which an agent learns whether it may still use its cached response.
     async fn send(&self, link: &LinkRoute, target: &Uri, accepts_stale: bool, body: Upload) -> ApiResult {
         let mut response = match self.exchange(link, target, accepts_stale, body).await {
             Err(down @ ApiError::LinkDown(_)) => down.to_response(self.route.error_format == ErrorFormat::Json),

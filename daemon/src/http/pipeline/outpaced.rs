@@ -27,14 +27,14 @@ pub(super) async fn respond_unless_outpaced(
     let consensus = &context.cluster.consensus;
     let mut response = tokio::select! {
         biased;
-        response = response => match response {
+        result = response => match result {
             Err(ApiError::Read(ReadError::DiskFull { .. })) if is_current_read => Err(ReadError::Outpaced.into()),
-            response => response,
+            other => other,
         },
         () = raft::until_outpaced(consensus), if is_current_read => Err(ReadError::Outpaced.into()),
     }?;
     if raft::is_outpaced(consensus) {
-        // Otherwise the agent would take this response as proof that its cache is current.
+        // The response reports no leader, so that the agent does not take it as proof that its cache is current.
         response.headers_mut().insert(name::KNOWN_LEADER, value::FALSE);
     }
     Ok(response)

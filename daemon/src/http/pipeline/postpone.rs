@@ -103,6 +103,7 @@ impl HostChangeBackend for MemberContext {
             if !guard.allows_all() {
                 PermissionChecker { guard, host_registrations, host: &self.host.node_name }.check(changes)?;
             }
+            // A server always knows the permissions, because they are in its state.
             Ok(true)
         })
     }
@@ -166,6 +167,7 @@ async fn try_apply_now(
         return None;
     };
     let may_succeed_later = matches!(&result, Err(error) if error.may_succeed_later());
+    // If other changes wait, a report is queued even after a success, so that it is applied after them.
     if is_queue_empty && !may_succeed_later { Some(result) } else { None }
 }
 
@@ -208,7 +210,7 @@ async fn try_replay(node: &impl HostChangeBackend, pending: &PendingChange) -> b
         Ok(_) => true,
         Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
         Err(error) => {
-            // An id that belongs to nothing may be a secret. The error repeats it.
+            // An unknown id may be a secret. The change and the text of the error contain it, so both are left out of the log.
             let (change, error) = if has_unknown_id(node, &pending.change).await {
                 ("a change of an unknown service or check".to_owned(), error.status().to_string())
             } else {
@@ -234,8 +236,8 @@ async fn has_unknown_id(node: &impl HostChangeBackend, change: &RequestedChange)
     !services.chain(checks).any(|known| known.eq_ignore_ascii_case(id))
 }
 
-/// Returns whether a server that has a leader answers again. While this host is cut off, the last known permissions of clients count. They
-/// may have been revoked since.
+/// Returns whether a server that has a leader answers again, and records that contact. This matters because a host that is cut off applies
+/// the last known permissions of clients, which may have been revoked since.
 async fn reaches_server(agent: &AgentNode) -> bool {
     let request = upstream::build_request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
     let Ok(request) = request else { return false };

@@ -124,6 +124,7 @@ enum InlineReadOutcome {
     TooLarge,
 }
 
+/// Returns the cached response, or reads it on this thread and offers it to the cache. Returns `TooLarge` if the read would take too long.
 fn try_inline_read(
     context: &MemberContext,
     caller_query: &QueryWithCaller,
@@ -132,17 +133,17 @@ fn try_inline_read(
     let view = context.cluster.consensus.view(permit)?;
     let state_index = view.applied_index()?;
     let guard = caller_query.acl_guard(&view)?;
-    let known = match context.large_reader.cached(caller_query, &view, &guard)? {
+    let miss = match context.large_reader.cached(caller_query, &view, &guard)? {
         CacheLookup::Hit(index, response) => {
             return Ok(InlineReadOutcome::Finished(FinishedRead { state_index, index, response }));
         }
-        CacheLookup::Miss(known) => known,
+        CacheLookup::Miss(miss) => miss,
     };
-    let Some(look) = caller_query.read_inline(&view, &guard, 0, &context.host.limits)? else {
+    let Some(result) = caller_query.read_inline(&view, &guard, 0, &context.host.limits)? else {
         return Ok(InlineReadOutcome::TooLarge);
     };
-    let (index, response) = look.into_response();
-    context.large_reader.store_in_cache(caller_query, known, &response);
+    let (index, response) = result.into_response();
+    context.large_reader.store_in_cache(caller_query, miss, &response);
     Ok(InlineReadOutcome::Finished(FinishedRead { state_index, index, response }))
 }
 

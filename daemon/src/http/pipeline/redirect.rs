@@ -11,19 +11,19 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response};
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
 
-/// Returns Consul's response to a path that contains `//`, `.` or `..`, or non-printable characters. Returns `None` if the path is clean,
-/// or if it contains a key literally.
+/// Returns Consul's response to an unclean path: an error for non-printable characters if `strict` is set, or a redirect if the path
+/// contains `//`, `.` or `..`. Returns `None` if the path is clean, or if it contains a key literally.
 pub(super) fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
-    let refused = strict && !path::is_printable(decoded);
-    let clean = path::clean_if_needed(decoded);
-    let is_unclean = refused || clean.is_some();
+    let is_refused = strict && !path::is_printable(decoded);
+    let cleaned_path = path::clean_if_needed(decoded);
+    let is_unclean = is_refused || cleaned_path.is_some();
     if !is_unclean || skips_path_cleaning(parts, decoded) {
         return None;
     }
-    if refused {
+    if is_refused {
         return Some(ApiError::BadPath.to_response(false));
     }
-    Some(permanent_redirect(parts, &clean?))
+    cleaned_path.map(|path| permanent_redirect(parts, &path))
 }
 
 /// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and
@@ -50,11 +50,11 @@ pub(super) fn permanent_redirect(parts: &Parts, path: &[u8]) -> Response<Body> {
     if let Some(query) = parts.uri.query() {
         location = format!("{location}?{query}");
     }
-    let reads = parts.method == Method::GET;
+    let is_get = parts.method == Method::GET;
     let page = || format!("<a href=\"{}\">Moved Permanently</a>.\n\n", escape_html(&location));
-    let body = if reads { Body::from(page().into_bytes()) } else { Body::EMPTY };
+    let body = if is_get { Body::from(page().into_bytes()) } else { Body::EMPTY };
     let mut response = headers::response(status::REDIRECT_TO_CLEAN_PATH, body);
-    if reads || parts.method == Method::HEAD {
+    if is_get || parts.method == Method::HEAD {
         response.headers_mut().insert(CONTENT_TYPE, value::MIME_HTML);
     }
     response.headers_mut().insert(LOCATION, headers::text_value(&location));

@@ -8,6 +8,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 /// Lets the comparison of `konsulctl migrate` through. It grants no permission.
 const MIGRATE_COMPARISON_HEADER: &str = "x-konsul-comparison";
 
+/// Refuses clients on TCP or TLS while Consul is in charge during a migration. The comparison of both systems passes with its secret.
 pub(super) fn refuse_while_consul_serves(client: &Client, headers: &HeaderMap) -> Result<(), ApiError> {
     let secret = || headers.get(MIGRATE_COMPARISON_HEADER).map(HeaderValue::as_bytes);
     match client {

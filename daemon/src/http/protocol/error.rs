@@ -197,8 +197,8 @@ impl From<CatalogError> for ApiError {
             CatalogError::Unavailable(failed) => failed,
         };
         // Clients get the same response as for requests that use the log without the agent.
-        match failed.downcast::<ReadError>().map(|error| ApiError::Read(*error)) {
-            Ok(error) => error,
+        match failed.downcast::<ReadError>() {
+            Ok(error) => ApiError::Read(*error),
             Err(failed) => match failed.downcast::<NotCommitted>() {
                 Ok(error) => ApiError::Propose(*error),
                 Err(other) => ApiError::Unexpected { what: other.to_string() },
@@ -456,13 +456,13 @@ impl ApiError {
         if let ApiError::TooManyLogins = self {
             return Some(LOGIN_LIMIT_WINDOW_S);
         }
-        let is_short = matches!(
+        let is_brief_failure = matches!(
             self,
             ApiError::TooManyBlockingQueries { .. }
                 | ApiError::MemoryFull(_)
                 | ApiError::StatusAndText { status: StatusCode::SERVICE_UNAVAILABLE, .. }
         );
-        (is_short || self.may_retry_on_other_node()).then_some(1)
+        (is_brief_failure || self.may_retry_on_other_node()).then_some(1)
     }
 
     /// Logs errors that an operator must look at, but not mistakes of a client or a missing leader.

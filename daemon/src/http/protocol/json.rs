@@ -57,7 +57,7 @@ fn write_escaped_char(out: &mut Vec<u8>, c: char) {
     }
 }
 
-/// Writes elements with commas between them.
+/// Writes the elements as a JSON array, including its brackets.
 pub(crate) fn write_comma_separated<T>(
     out: &mut Vec<u8>,
     elements: impl IntoIterator<Item = T>,

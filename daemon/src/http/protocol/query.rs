@@ -223,7 +223,8 @@ fn clamp_wait(nanos: i64) -> Duration {
     }
 }
 
-/// Returns the greatest age that the header allows during an outage.
+/// Returns the greatest age that `Cache-Control` allows during an outage: the greater of `max-age` and `stale-if-error`. `must-revalidate`
+/// counts as `max-age=0`. Without `max-age` and `must-revalidate`, there is no limit and the result is `None`.
 fn cache_control_age_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let Some(text) = headers.get(CACHE_CONTROL) else {
         return Ok(None);
@@ -233,17 +234,17 @@ fn cache_control_age_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiErr
         let seconds: i64 = value.parse().map_err(|_| ApiError::bad_request("Invalid Cache-Control header."))?;
         Ok::<_, ApiError>(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
     };
-    let mut usual = None;
-    let mut in_outage = Duration::ZERO;
+    let mut max_age = None;
+    let mut stale_if_error = Duration::ZERO;
     for directive in text.split(',').map(str::trim) {
         match directive.split_once('=') {
-            Some(("max-age", value)) => usual = Some(seconds(value)?),
-            Some(("stale-if-error", value)) => in_outage = seconds(value)?,
-            None if directive == "must-revalidate" => usual = Some(Duration::ZERO),
+            Some(("max-age", value)) => max_age = Some(seconds(value)?),
+            Some(("stale-if-error", value)) => stale_if_error = seconds(value)?,
+            None if directive == "must-revalidate" => max_age = Some(Duration::ZERO),
             Some(_) | None => {}
         }
     }
-    Ok(usual.map(|usual| usual.max(in_outage)))
+    Ok(max_age.map(|max_age| max_age.max(stale_if_error)))
 }
 
 /// Checks the name of a datacenter in a request that crosses no link.

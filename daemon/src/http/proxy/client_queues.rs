@@ -32,6 +32,7 @@ impl ClientQueues {
         &self,
         request: &Request<B>,
     ) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
+        // Requests count as those of one client if they have the same method, family of routes, datacenter and values of these headers.
         let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER];
         // For example `kv` or `session`.
         let family = request.uri().path().split('/').nth(2);

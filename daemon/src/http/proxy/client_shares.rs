@@ -39,6 +39,7 @@ impl ClientShares {
         Some(ShareGuard { queries, query })
     }
 
+    /// Returns the open queries of a client, and adds an empty entry if it has none. Unused entries are removed before the map would grow.
     fn queries_of(&self, client_hash: u64) -> Arc<OpenQueries> {
         let mut clients = lock(&self.queries_by_client_hash);
         if let Some(queries) = clients.get(&client_hash).and_then(Weak::upgrade) {

@@ -49,8 +49,8 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
         Coalescer { groups_by_query: Arc::default(), tasks, stop }
     }
 
-    /// Joins the query of another client, or begins a new one. `waiting`: sends the query and returns its response. `at_once`: does the
-    /// same for the group, without waiting for a change.
+    /// Joins the group of an equal query that is in flight, and drops both futures. If there is no such query, starts one: `waiting` sends
+    /// the blocking query for this client. Afterwards, `at_once` sends a non-blocking read for the clients that have joined meanwhile.
     pub(crate) fn subscribe<F: Send + 'static>(
         &self,
         digest: ReadDigest,

@@ -150,7 +150,8 @@ impl RequestedChange {
         earlier.subject() == subject || registers_check_of_subject
     }
 
-    /// Returns whether the result is the same if this change is made before a later one instead of after it.
+    /// Returns whether this change may be made before `later`, although it arrived after it. That holds if they concern different services
+    /// and checks, or if `later` is of a kind that builds on this change.
     fn commutes_with_later(&self, later: &RequestedChange) -> bool {
         let later_needs_this = match later {
             RequestedChange::Report { .. } => !self.is_check_update(),
@@ -164,14 +165,16 @@ impl RequestedChange {
         later_needs_this || is_independent
     }
 
-    /// Adds what remains of an earlier registration of the same service or check. Registering it again keeps its checks and their status.
-    fn merge_earlier(&mut self, before: RequestedChange) {
-        match (self, before) {
+    /// Merges an earlier registration of the same service or check into this one, with the effect of making both in order. A service keeps
+    /// the status of its checks, and keeps omitted checks unless `replaces_checks` is set. A single check keeps its status unless it names
+    /// one.
+    fn merge_earlier(&mut self, earlier: RequestedChange) {
+        match (self, earlier) {
             (
                 RequestedChange::RegisterService { service, replaces_checks },
-                RequestedChange::RegisterService { service: before, replaces_checks: has_replaced },
+                RequestedChange::RegisterService { service: old_service, replaces_checks: has_replaced },
             ) => {
-                for old in before.checks {
+                for old in old_service.checks {
                     match service.checks.iter_mut().find(|new| check_subject(&new.id) == check_subject(&old.id)) {
                         Some(new) => new.status = old.status,
                         None if *replaces_checks => {}
@@ -180,8 +183,8 @@ impl RequestedChange {
                 }
                 *replaces_checks |= has_replaced;
             }
-            (RequestedChange::RegisterCheck(new), RequestedChange::RegisterCheck(before)) => {
-                new.status = new.status.or(before.status)
+            (RequestedChange::RegisterCheck(new), RequestedChange::RegisterCheck(old)) => {
+                new.status = new.status.or(old.status)
             }
             _other => {}
         }
@@ -404,6 +407,8 @@ impl PersistentQueue {
         Ok(())
     }
 
+    /// Removes these changes from the queue, and rewrites the file or deletes it if none remains. The queue in memory is updated even if
+    /// that fails.
     fn remove_applied(&self, made: &[PendingChange]) -> Result<(), DurableError> {
         let _writing = lock(&self.file);
         let mut changes = self.changes.borrow().clone();

@@ -65,7 +65,8 @@ impl Rebuilder {
         Rebuilder { receiver, workers, limits, slots: Arc::new(Semaphore::new(REBUILDS_MAX)) }
     }
 
-    /// Adds an offer to a request, if that is a read.
+    /// Adds the headers with which a read offers to accept a difference. Returns what is needed to rebuild the response, or `None` if the
+    /// request is not a read or cannot be repeated.
     pub(super) fn offer(&self, request: &mut Request<upstream::Body>) -> Option<OfferedRead> {
         if request.method() != Method::GET {
             return None;
@@ -155,15 +156,18 @@ impl Rebuilder {
         }
     }
 
+    /// Rebuilds the body from a complete difference, and keeps it as the next base. Returns `None` if the difference is damaged, if memory
+    /// is short, or if the node stops.
     async fn apply(&self, exchange: Exchange, download: Download, coding: Coding) -> Option<Bytes> {
         let difference = exchange.parse(&download.received.into()).inspect_err(log_damage).ok()?;
+        // Another request may have just rebuilt the same body.
         if let Some(body) = exchange.joined_body(&difference, coding) {
             exchange.accept(difference, &body);
             return Some(body.bytes(coding));
         }
         let body_bytes = difference.body_bytes;
         let _slot = if body_bytes > UNQUEUED_BYTES_MAX { self.slots.acquire().await.ok() } else { None };
-        let _for_body = self.limits.reserve_spare(body_bytes)?;
+        let _reservation = self.limits.reserve_spare(body_bytes)?;
         let apply = move || exchange.apply(difference, |body| body.bytes(coding));
         self.workers.run_unless_small(body_bytes, apply).await?.inspect_err(log_damage).ok()
     }

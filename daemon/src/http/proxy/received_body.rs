@@ -49,7 +49,7 @@ impl ReceivedBody {
         ReceivedBody { incoming, decompressor: Some(Box::new(decompressor)) }
     }
 
-    /// Returns the next piece. No data is lost if the future is dropped.
+    /// Returns the next piece of the body, decompressed if necessary, or `None` at its end. No data is lost if the future is dropped.
     pub(super) async fn next_chunk(&mut self) -> Option<io::Result<Bytes>> {
         let Some(decompressor) = &mut self.decompressor else { return next_data(&mut self.incoming).await };
         loop {
@@ -57,7 +57,8 @@ impl ReceivedBody {
                 decompressor.input = match next_data(&mut self.incoming).await {
                     Some(Ok(input)) => input,
                     Some(Err(error)) => return Some(Err(error)),
-                    // This verifies the checksum.
+                    // The input has ended. `finish` verifies the checksum and returns the last piece. The decompressor is taken, so this
+                    // happens once.
                     None => return Some(self.decompressor.take()?.decoder.finish().map(Bytes::from)),
                 };
             }

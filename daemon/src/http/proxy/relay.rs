@@ -238,12 +238,14 @@ impl Relay {
         Ok(self.shared.cache.store_and_return_newer(key, response, self.upstream.revocation_index(), Instant::now()))
     }
 
+    /// Records what a response shows about the server: that it has a leader, or only that it answers. A server error, `410 Gone` and a
+    /// response from another datacenter show neither.
     fn record_contact(&self, head: &Parts, is_read: bool) {
         if head.headers.contains_key(name::FROM_OTHER_DATACENTER) {
             return;
         }
-        // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
-        // read without a leader, and not say so.
+        // Responses to clients count, because this host's own next request may be seconds away, and until then clients would get cached
+        // responses. A read needs the header as proof, because a server may answer it without a leader and not say so.
         let is_successful_write = !is_read && head.status.is_success();
         if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || is_successful_write) {
             self.upstream.record_leader_contact();
@@ -278,7 +280,8 @@ impl Relay {
         Ok(Body::Stream(receiver))
     }
 
-    /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.
+    /// Sends a request, and repeats it on another server if the response says that it was not processed, as that of a stopping server does.
+    /// Returns such a response if the body cannot be sent again, or after the last attempt.
     async fn send_with_failover(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, RelayError> {
         for _ in 1..SERVER_ATTEMPTS_MAX {
             let copy = clone_if_buffered(&request);
@@ -289,7 +292,7 @@ impl Relay {
             }
             let Some(copy) = copy else { return Ok(response) };
             request = copy;
-            // Other requests may have left it already.
+            // The server is named, because other requests may have switched away from it already.
             if let Some(server) = server {
                 self.upstream.switch_away_from(&server);
             }

@@ -351,8 +351,8 @@ impl GroupReader {
         &self.reader.consensus
     }
 
-    /// Reads the state; small responses are encoded at once. A large response that another client has opened is reused if it shows the
-    /// state at `since` or later.
+    /// Reads the state. A small response is encoded at once. A large response that another client has opened is reused if it shows the
+    /// state at `since` or later. The result has a response only if its index is greater than `seen`.
     async fn read(
         &self,
         group: &EqualQueryGroup,
@@ -474,8 +474,8 @@ impl LatestResult {
         self.update(|latest| *latest = outcome);
     }
 
-    /// Shares a result that is not new to its client, so that other clients need not read the state again. An encoded response is not
-    /// shared: most groups have one client, and would keep the response in memory for nothing.
+    /// Shares the index that a client has read, so that other clients need not read the state again. A result with an encoded response is
+    /// not shared: most groups have one client, and would keep the response in memory for nothing.
     fn share_with_group(&self, outcome: &IndexedResult) {
         if outcome.result.response.is_some() {
             return;
@@ -488,7 +488,8 @@ impl LatestResult {
         });
     }
 
-    /// Wakes the clients unless the index stays the same. A client that joins may read a change before the task of the group does.
+    /// Applies `change` to the latest result, and wakes the clients unless its index stays the same. Clients call this, too, because a
+    /// client that joins may read a change before the task of the group does.
     fn update(&self, change: impl FnOnce(&mut Option<IndexedResult>)) {
         let index = |result: &Option<IndexedResult>| result.as_ref().map(|seen| seen.result.index);
         let mut latest = lock(&self.result);

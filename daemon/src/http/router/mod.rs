@@ -76,6 +76,7 @@ const ROUTE_COUNT: usize = {
     count
 };
 
+/// Joins the tables into one array. A `const fn` cannot use iterators, and the first route only fills the array until it is overwritten.
 const fn concat_routes() -> [Route; ROUTE_COUNT] {
     let mut routes = [ROUTE_TABLES[0][0]; ROUTE_COUNT];
     let mut next = 0;

@@ -198,7 +198,8 @@ impl ResponseCache {
         response
     }
 
-    /// Begins to refresh this read if clients repeat it. Returns the query that the caller has to send.
+    /// Begins to refresh this read if clients have repeated it and it has no refresher yet. Returns the refresher, whose blocking query the
+    /// caller has to send.
     pub(crate) fn start_refresh(&self, cache_key: ReadDigest, now: Instant) -> Option<Refresher> {
         let mut entries = lock(&self.entries);
         let cached = entries.get_if_permitted(&cache_key, now, |_| true)?;
@@ -207,14 +208,14 @@ impl ResponseCache {
         }
         let seen_index = cached.index()?;
         let slot = Arc::clone(&self.refresher_slots).try_acquire_owned().ok()?;
-        let (refresher, entry_removed) = oneshot::channel();
-        cached.refresher_drop_guard = Some(refresher);
+        let (drop_guard, entry_removed) = oneshot::channel();
+        cached.refresher_drop_guard = Some(drop_guard);
         cached.read_count = 0;
         Some(Refresher { cache: self.clone(), cache_key, seen_index, entry_removed, slot })
     }
 
-    /// Returns the response to this read if it is refreshed. `revoked`: as for [`ResponseCache::find`]. `silence`: the time since a server
-    /// with a leader last answered.
+    /// Returns the response to this read if a refresher keeps it current, and counts the read so that the refresher continues. `revoked`:
+    /// as for [`ResponseCache::find`]. `silence`: the time since a server with a leader last answered.
     pub(crate) fn find_fresh(
         &self,
         read: &ReadDigest,
@@ -286,7 +287,8 @@ pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
 
 fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
-    // For another datacenter, the validity has the index of this one. That of the response falls if the client is allowed to see more.
+    // A response from another datacenter has no index that shows how new it is. Its validity has an index of this datacenter, and its own
+    // index may decrease when the client is allowed to see more.
     let state_index = match link_grant(response) {
         Some(_) => None,
         None => response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),

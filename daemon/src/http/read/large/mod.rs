@@ -91,6 +91,8 @@ impl LargeResponseSender {
         collection
     }
 
+    /// Collects the whole list in memory, with one step on a worker for each piece. Returns `None` if the list is longer than `bytes_max`,
+    /// if memory is short, or after an error.
     async fn write_all_pieces(
         &self,
         view: &Arc<SharedListView>,
@@ -101,6 +103,7 @@ impl LargeResponseSender {
         let mut job = self.workers.begin_job();
         let mut list = PartialList::default();
         loop {
+            // Each step reserves the whole list so far and one more piece, and releases that at its end.
             let _reservation = self.limits.reserve_spare(list.json.len() + PIECE_BYTES)?;
             let view = Arc::clone(view);
             list = self.workers.run_step(&mut job, move || list.with_next_piece(&view, bytes_max)).await??;

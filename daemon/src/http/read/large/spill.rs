@@ -41,8 +41,10 @@ impl SpillDir {
 }
 
 impl SpillFile {
+    /// Appends to the file. Fails if all files together would exceed `ALL_FILES_BYTES_MAX` or a quarter of the free disk space.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let more = to_u64(bytes.len());
+        // The bytes are counted even if the write fails. Dropping the file subtracts them.
         let used = self.dir_used_bytes.fetch_add(more, Ordering::Relaxed) + more;
         self.written_bytes += more;
         // The log needs the disk space more than slow clients do.

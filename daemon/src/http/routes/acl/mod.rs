@@ -242,8 +242,8 @@ fn token_not_found_error() -> ApiError {
     ApiError::forbidden(format!("the token does not exist: {}", ApiError::UnknownToken))
 }
 
-/// Deletes the object in the path. `find` returns the command and its description for the audit, or `None` if there is no such object.
-/// That is a success, so that a client can repeat a deletion, unless the path has a secret: its token would stay valid.
+/// Deletes the object in the path. `find` returns the command and its description for the audit, or `None` if there is no such object. A
+/// missing object counts as a success, so that a client can repeat a deletion.
 async fn delete_object<'w>(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -252,6 +252,8 @@ async fn delete_object<'w>(
     let view = current_view_if_enabled(context).await?;
     let deletion = find(&view);
     let has_found_object = matches!(deletion, Ok(Some(_)));
+    // A path with the secret of a token instead of its accessor is an error, because that token stays valid. This precedes an error of
+    // `find`.
     if !has_found_object && let Some(accessor) = accessor_of_secret(&view, request.path_suffix)? {
         let accessor = id_text(accessor);
         let text = format!("this id is the secret of a token, and nothing was deleted; its AccessorID is {accessor}");

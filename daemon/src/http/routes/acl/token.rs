@@ -103,6 +103,7 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
     Ok(Some((token, preserved)))
 }
 
+/// Returns the token in the path. Its secret is included only for a client that may manage tokens, or that reads `self`.
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     if request.path_suffix == b"self" {
         return read_own_token(context, request).await;
@@ -270,12 +271,13 @@ fn forbid_caching(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
+/// Creates a token. An imported token may name the auth method that issued it.
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = read_body(context, body).await?;
     let wanted = Wanted::parse_token(&text)?;
     let ImportedAuthMethod { mut method } =
         if request.query.has(IMPORTED_PARAM) { object::parse_body(&text)? } else { ImportedAuthMethod::default() };
-    // The client of a method that could not be imported keeps its token, but cannot log out.
+    // If that auth method was not imported, the token is stored without it. Its client can still use the token, but cannot log out.
     if !method.is_empty() && current_view_if_enabled(context).await?.acl_auth_method(&method)?.is_none() {
         method.clear();
     }
@@ -374,7 +376,7 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
 /// Creates another token with the same permissions and the same expiry.
 async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
     let found = find(&current_view_if_enabled(context).await?, parse_id(accessor).ok_or_else(token_not_found_error)?)?;
-    let (token, before) = found.ok_or_else(token_not_found_error)?;
+    let (token, stored) = found.ok_or_else(token_not_found_error)?;
     let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::parse_token(body)? };
     let wanted = Wanted {
         description: if given.description.is_empty() { token.description } else { given.description },
@@ -383,8 +385,8 @@ async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor
         services: token.service_identities,
         nodes: token.node_identities,
         local: token.local,
-        expiry: (before.expires_ms != 0).then_some(Expiry::AtUnixMs(before.expires_ms)),
-        expiry_offset: before.expiry_offset,
+        expiry: (stored.expires_ms != 0).then_some(Expiry::AtUnixMs(stored.expires_ms)),
+        expiry_offset: stored.expiry_offset,
         ..Wanted::default()
     };
     create_token(context, request, &wanted, String::new()).await

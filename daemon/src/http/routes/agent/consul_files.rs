@@ -18,7 +18,8 @@ pub(super) fn is_move_unfinished() -> bool {
     Path::new(MIGRATE_SOCKET_PATH).exists()
 }
 
-/// Requests the conversion, and returns the mistakes.
+/// Asks the migration service to convert the files of Consul, by connecting to its socket. Returns the mistakes that it reports, or the
+/// reason why it did not respond.
 pub(super) async fn request_conversion() -> Vec<String> {
     let exchange = async {
         let mut response = Vec::new();
@@ -27,7 +28,7 @@ pub(super) async fn request_conversion() -> Vec<String> {
     };
     match timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(mistakes) => mistakes,
-        // No move runs on this host, or it concerns the daemon of another user.
+        // No migration runs on this host, or it concerns the daemon of another user.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Vec::new(),
         Err(error) => {
             vec![format!("the files of Consul were not read: {error}; see `systemctl status konsul-migrate`")]

@@ -77,7 +77,7 @@ pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiR
 
 /// Removes a failed member.
 pub(super) async fn force_leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    // The client wants the member to stay in its own cluster.
+    // With `wan`, the client wants the member to stay in its own cluster, so the request must not remove it.
     if request.query.first("wan").is_some_and(|value| parse_bool(value) != Some(false)) {
         return Err(ApiError::bad_request(
             "wan is not supported, because datacenters share no members; use `konsulctl cluster unlink`",
@@ -96,6 +96,7 @@ pub(super) async fn list_members(context: AgentApiContext<'_>, request: &ApiRequ
     let filter = Filter::from_request(request, MEMBER_FIELDS)?;
     let guard = context.servers.cached_permissions(request).await?;
     members.retain(|member| guard.may_see_node(&member.name));
+    // Consul's WAN pool has only servers, whose names end with their datacenter.
     if !request.query.text("wan").is_empty() {
         members.retain(|member| member.tags.get("role").is_some_and(|role| role == "consul"));
         for member in &mut members {

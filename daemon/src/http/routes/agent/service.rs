@@ -70,13 +70,13 @@ pub(super) async fn list(context: AgentApiContext<'_>, request: &ApiRequest<'_>)
 
 /// Lists the checks of this host.
 pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let element = |row: &Row<Check<'_>>| {
+    let id_and_json = |row: &Row<Check<'_>>| {
         let mut element = Vec::new();
         json::write_check(&mut element, row, UnsetTagsFormat::Empty, |_| false);
         (row.value.id.to_owned(), element)
     };
     let elements = move |host_rows: &AgentManagedRows, guard: &AclGuard| {
-        Ok(host_rows.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(element).collect())
+        Ok(host_rows.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(id_and_json).collect())
     };
     respond_keyed_by_id(context, request, CHECK_FIELDS, elements).await
 }

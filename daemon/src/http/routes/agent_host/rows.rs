@@ -50,8 +50,8 @@ struct HashedRows {
     hash: String,
 }
 
-/// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
-/// is a copy. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
+/// Returns the rows of a host as soon as they differ from those that it has. The request counts as a heartbeat, and fails if the host turns
+/// out to be a clone. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     if !request.query.has("process") {
         return rows_response(context, request, read(context, request).await?);
@@ -192,6 +192,8 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
     Ok(response)
 }
 
+/// Refuses a write unless it is limited to the host's own rows. The host may change its address to the one from which it connects, or to a
+/// unicast address that it has chosen explicitly.
 fn authorize_write(view: &View, request: &ApiRequest<'_>, write: &CatalogWrite<'_>) -> Result<(), ApiError> {
     let host = request.node_name;
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
@@ -207,8 +209,8 @@ fn authorize_write(view: &View, request: &ApiRequest<'_>, write: &CatalogWrite<'
     Ok(())
 }
 
-/// Refuses a service that agents may not have. Their own key proves no permission for it, so without the role they may have any
-/// service.
+/// Refuses a service that the role of agents may not write. The key of an agent carries no permissions for services, so agents may have any
+/// service if that role does not exist.
 fn check_role_allows_service(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
     if view.acl_mode()? != AclMode::On {
         return Ok(());
@@ -273,8 +275,8 @@ async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Hashe
     Ok(HashedRows { encoded, hash })
 }
 
-/// Returns the rows, as a difference if the host accepts one. This does not wait for the threads for large responses, because heartbeats
-/// would wait with it, and because the rows have taken longer to read.
+/// Returns the rows, as a difference if the host accepts one. The difference is encoded on this thread: heartbeats must not wait for the
+/// workers for large responses, and reading the rows has already taken longer than encoding does.
 fn rows_response(context: &MemberContext, request: &ApiRequest<'_>, rows: HashedRows) -> ApiResult {
     let HashedRows { encoded, hash } = rows;
     let budget = context.host.limits.difference_budget();
@@ -291,11 +293,11 @@ fn rows_response(context: &MemberContext, request: &ApiRequest<'_>, rows: Hashed
 
 /// Adds what the host has to know: the hash of its rows, the key of the cluster's CA, the members, and whether clients lost permissions.
 fn with_cluster_info(context: &MemberContext, hash: &str, mut response: Response<Body>) -> ApiResult {
-    let contacts = context.cluster_info.get(|| read_cluster_info(context))?;
+    let info = context.cluster_info.get(|| read_cluster_info(context))?;
     let headers = response.headers_mut();
     headers::add_last_contact(headers, context.leader_contact());
-    headers.insert(name::CLUSTER_INFO_FINGERPRINT, HeaderValue::from(contacts.fingerprint()));
-    let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions_id, datacenter } = contacts;
+    headers.insert(name::CLUSTER_INFO_FINGERPRINT, HeaderValue::from(info.fingerprint()));
+    let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions_id, datacenter } = info;
     headers.insert(name::HOST_ROWS_HASH, text_value(hash));
     headers.insert(name::CA_PIN, ca_pin);
     // A starting server may know no member yet. An agent before 0.7.0 would replace all its servers by the empty address.
@@ -323,7 +325,7 @@ fn read_cluster_info(context: &MemberContext) -> Result<ClusterInfo, ApiError> {
     let pin = ca_pin(context)?;
     let members = context.cluster.consensus.status().members.into_iter();
     let servers: Vec<String> =
-        members.map(|member| member.peer.info.peer_address).filter(|rpc| !rpc.is_empty()).collect();
+        members.map(|member| member.peer.info.peer_address).filter(|address| !address.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
     let permissions_of_dns =

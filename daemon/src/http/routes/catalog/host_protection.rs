@@ -21,8 +21,8 @@ pub(crate) async fn refuse_host_removal(context: &MemberContext, node: &str) -> 
     )))
 }
 
-/// Refuses to write or to remove the check that shows whether the cluster hears a host. Sessions depend on it. The hosts of clients may have
-/// a check with this id.
+/// Refuses to write or remove the check `serfHealth` on a host of the cluster. It shows whether the host is alive, and sessions depend on
+/// it. Hosts that clients have registered may have a check with this id.
 pub(crate) async fn refuse_serf_check_change(
     context: &MemberContext,
     node: &str,
@@ -51,7 +51,7 @@ pub(super) async fn is_check_run_by_host(
     Ok(is_run && find_cluster_host(context, &view, node)?.is_some())
 }
 
-/// Applies the same rules to the operations of a transaction.
+/// Refuses a transaction that removes a host of the cluster, or that changes its check `serfHealth`.
 pub(crate) async fn protect_hosts_in_txn(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<(), ApiError> {
     for op in ops {
         let TxnOp::Catalog(CatalogOp { verb, row }) = op else { continue };

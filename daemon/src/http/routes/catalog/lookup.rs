@@ -92,7 +92,8 @@ impl<L: Lookup> Query for LookupQuery<L> {
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
         let index = self.lookup.index(view, guard)?;
-        // If the index has not changed, a waiting client gets its result without any row being read.
+        // If the index has not changed, a waiting client gets only the index, and no row is read. `Absent` is a placeholder for the
+        // response.
         if index.get() <= seen {
             return ReadResult::encode_if_newer(index, seen, || Ok(QueryResponse::Absent)).map(Some);
         }

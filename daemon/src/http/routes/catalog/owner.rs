@@ -28,17 +28,18 @@ pub(crate) struct OwnerPreservingTxn<'o> {
 }
 
 impl ReplacedRows {
-    /// Reads the rows. Only hosts of the cluster own rows, so writes about other hosts do not wait for the leader here.
+    /// Reads the rows that these operations replace. Only hosts of the cluster own rows, so the leader is asked only if the local state
+    /// shows that an operation writes to such a host.
     pub(crate) async fn read(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<ReplacedRows, ApiError> {
         let consensus = &context.cluster.consensus;
-        let read = |view: &View| {
+        let read_from = |view: &View| {
             ReplacedRows::from_view(view, ops, |host| Ok(ClusterHost::find(consensus, view, host)?.is_some()))
         };
         if !ops.iter().any(|op| written_row(op).is_some()) {
             return Ok(ReplacedRows(Vec::new()));
         }
-        let local = read(&consensus.state().view()?)?;
-        if local.is_empty() { Ok(local) } else { Ok(read(&context.view(Consistency::Leader).await?)?) }
+        let local = read_from(&consensus.state().view()?)?;
+        if local.is_empty() { Ok(local) } else { Ok(read_from(&context.view(Consistency::Leader).await?)?) }
     }
 
     fn from_view(
@@ -135,7 +136,8 @@ fn written_row<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogRow<'o>> {
     catalog_op(op).filter(|op| matches!(op.verb, CatalogVerb::Set | CatalogVerb::Cas(_))).map(|op| &op.row)
 }
 
-/// Returns an operation that changes nothing and requires the stored version of this row; `None`: the row does not exist.
+/// Returns an operation that writes the stored row unchanged, and fails if its index has changed. Returns `None` if the row does not exist.
+/// `host` was read for this row, so `pop` returns this row.
 fn precondition<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<CatalogOp<'o>>, DecodeError> {
     let stored = match row {
         CatalogRow::Service { node, .. } => {
@@ -147,6 +149,7 @@ fn precondition<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<C
     Ok(stored.map(|(index, row)| CatalogOp { verb: CatalogVerb::Cas(index.get()), row }))
 }
 
+/// If an agent manages the stored row, copies its origin to the wanted row. A check also keeps how the agent runs it.
 fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
     match (wanted, stored) {
         (CatalogRow::Service { service, .. }, CatalogRow::Service { service: stored, .. })

@@ -68,8 +68,9 @@ fn keeps_node_id(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
     Ok(view.node(node.name)?.is_some_and(|stored| stored.value.id.eq_ignore_ascii_case(node.id)))
 }
 
-/// Checks the hosts that get a new identity, also while access control is off. Reads a state with every acknowledged change, because this
-/// node may not know yet which host has the id. Returns the hosts that are refused, each with its error.
+/// Returns the hosts whose registration is refused, each with its error. If the local state shows that no host gets a new id, none is
+/// checked here. The check also applies while access control is off. It reads a state with every acknowledged change, because this node may
+/// not know yet which host has the id.
 pub(crate) async fn refused_node_id_changes<'n>(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -247,6 +248,7 @@ pub(super) fn authorize_deregister(guard: &AclGuard, view: &View, gone: &Deregis
     if guard.allows(Resource::Node, node.as_bytes(), Level::Write) {
         return Ok(());
     }
+    // If the request names only a check, the permission for the service of that check counts.
     let affected_service_id = match view.check(node, check_id)? {
         Some(check) if service_id.is_empty() => check.value.service_id,
         Some(_) | None => service_id,
@@ -256,5 +258,6 @@ pub(super) fn authorize_deregister(guard: &AclGuard, view: &View, gone: &Deregis
     {
         return Ok(guard.require(Resource::Service, service.value.name.as_bytes(), Level::Write)?);
     }
+    // A hidden service gets the same refusal as a missing one.
     authorize_node(guard, node)
 }

@@ -113,6 +113,8 @@ impl Lookup for CatalogLookup {
         }
     }
 
+    /// Returns the index of the response: that of the service, or the newest of the tables that the lookup depends on. A hidden host gets
+    /// an index that reveals nothing about it.
     fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
         let nodes = || view.catalog_index(CatalogTable::Nodes);
         let services = || view.catalog_index(CatalogTable::Services);
@@ -227,7 +229,8 @@ impl CatalogLookup {
     ) -> Result<bool, LookupError> {
         let Some(filter) = &self.filter else { return Ok(true) };
         let Some(mut node) = view.node(node)? else { return Ok(false) };
-        // The names of services need no permission for their hosts.
+        // A client may list services without the permission for their hosts. The filter sees a hidden host as empty, so that it reveals
+        // nothing.
         if guard.hides(Resource::Node, node.value.name) {
             node.value = Node::default();
         }

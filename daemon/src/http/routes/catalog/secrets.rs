@@ -23,7 +23,7 @@ fn stored_url(view: &View, node: &str, check_id: &str) -> Result<Option<String>,
     Ok(view.check(node, check_id)?.and_then(|row| url_of(row.value.definition)))
 }
 
-/// Returns a definition without its secrets, if it may have some.
+/// Returns a definition without its headers and with a masked password in its URL. Returns `None` if it cannot contain either secret.
 pub(super) fn redacted(definition: &str) -> Option<String> {
     if !definition.contains("\"Header\":") && !definition.contains('@') {
         return None;
@@ -36,8 +36,8 @@ pub(super) fn redacted(definition: &str) -> Option<String> {
     Some(Value::Object(fields).to_string())
 }
 
-/// Keeps the stored password if a client writes back the masked URL that it has read. Another URL never gets that password, and is
-/// refused, because the mask would replace the password.
+/// Puts the stored password back into the URL of a check, if the client writes the masked URL that it has read. If a password is stored,
+/// any other masked URL is refused: it must not get the password, and the mask must not replace the password.
 pub(crate) async fn restore_password(
     context: &MemberContext,
     node: &str,

@@ -33,24 +33,26 @@ pub(super) struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    /// Asks for the health of all members. A follower with a stalled disk falls silent, but the leader has to be asked for its disk.
+    /// Asks for the health of all members. The leader is also asked whether its disk has stalled. Followers need not be asked, because a
+    /// follower with a stalled disk falls silent.
     pub(super) async fn fetch(consensus: &Consensus, status: &Status) -> ClusterHealth {
         let leader = status.members.iter().find(|member| member.is_leader);
-        let disk = async { consensus.member_disks().fault_of(leader?.clone()).await };
-        let (mut conditions, disk) =
-            tokio::join!(Box::pin(ClusterHealth::fetch_from_peers(consensus, status)), Box::pin(disk));
-        if let Some(MemberFault::DiskStalled(stall)) = disk
-            && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
+        let fetch_disk_fault = async { consensus.member_disks().fault_of(leader?.clone()).await };
+        let (mut health, disk_fault) =
+            tokio::join!(Box::pin(ClusterHealth::fetch_from_peers(consensus, status)), Box::pin(fetch_disk_fault));
+        if let Some(MemberFault::DiskStalled(stall)) = disk_fault
+            && let Some(leader_health) = leader.and_then(|leader| health.members.get_mut(&leader.peer.id))
         {
-            leader.state = MemberState::Unhealthy;
-            leader.problem = Some(stall);
+            leader_health.state = MemberState::Unhealthy;
+            leader_health.problem = Some(stall);
         }
-        conditions
+        health
     }
 
-    /// Asks the leader, which has the most information, or else all other members.
+    /// Uses the first source that is available: this node's status if it leads and has heard from all members, the report of the leader,
+    /// this node's incomplete status if it leads, or probes of all other members.
     async fn fetch_from_peers(consensus: &Consensus, status: &Status) -> ClusterHealth {
-        // How long a member has been silent that has never answered a new leader is only in its report.
+        // If a member has never answered a new leader, only the report says how long it has been silent.
         let has_heard_all = status.members.iter().all(|member| member.is_leader || member.last_contact.is_some());
         if status.contact.is_leader && has_heard_all {
             return ClusterHealth::from_leader_status(status);
@@ -86,11 +88,12 @@ impl ClusterHealth {
     }
 
     pub(super) fn from_report(report: &Report) -> ClusterHealth {
-        let end = report.servers.iter().find(|server| server.leader).map_or(0, |leader| leader.last_index);
+        let leader_last_index =
+            report.servers.iter().find(|server| server.leader).map_or(0, |leader| leader.last_index);
         let mut members = BTreeMap::new();
         for server in &report.servers {
             let silent = if server.leader { Duration::ZERO } else { Duration::from_micros(server.last_contact_us) };
-            let lag = end.saturating_sub(server.last_index);
+            let lag = leader_last_index.saturating_sub(server.last_index);
             // A member may answer, and still not keep up, be fenced, or exceed the limits of autopilot.
             let doubt = if server.healthy || !server.alive {
                 None
@@ -99,7 +102,7 @@ impl ClusterHealth {
             } else {
                 Some(format!("{lag} entries behind"))
             };
-            members.insert(server.id, assess_member_health(Some(silent), Some(lag), end, doubt));
+            members.insert(server.id, assess_member_health(Some(silent), Some(lag), leader_last_index, doubt));
         }
         ClusterHealth { members, is_from_leader: true }
     }
@@ -125,12 +128,12 @@ impl ClusterHealth {
     }
 }
 
-/// Rates a member by the time since its last response to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
-/// count on it although it answers.
+/// Rates a member. `silent`: the time since its last response to the leader. `doubt`: why the leader does not count on it although it
+/// answers.
 fn assess_member_health(
     silent: Option<Duration>,
     lag_entries: Option<u64>,
-    end: u64,
+    leader_last_index: u64,
     doubt: Option<String>,
 ) -> MemberHealth {
     let (state, problem) = match (silent, lag_entries) {
@@ -144,6 +147,6 @@ fn assess_member_health(
             None => (MemberState::Alive, None),
         },
     };
-    let last_index = lag_entries.map(|lag_entries| end.saturating_sub(lag_entries));
+    let last_index = lag_entries.map(|lag_entries| leader_last_index.saturating_sub(lag_entries));
     MemberHealth { state, problem, lag_entries, last_index, last_contact: silent }
 }

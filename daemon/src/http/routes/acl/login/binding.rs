@@ -154,6 +154,7 @@ impl BindNamePart<'_> {
     }
 }
 
+/// Splits a bind name such as `app-${value.team}` into literal text and claims.
 fn parse_bind_name(name: &str) -> Result<Vec<BindNamePart<'_>>, String> {
     let mut parts = Vec::new();
     let mut rest = name;

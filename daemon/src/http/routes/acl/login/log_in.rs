@@ -101,7 +101,8 @@ async fn verified_claims(
         LoginError::TokenRejected(_) => denied_error(&error.to_string()),
         LoginError::KeysUnavailable(_) => ApiError::refused_with_500(chain(&error)),
     })?;
-    // The method may fetch the keys of a tenant from another address. Cached keys may have been replaced as compromised since.
+    // If the issuer is a tenant of this cluster, the token must also pass with the current keys of that tenant. The method may have fetched
+    // them from another address, and cached keys may have been replaced as compromised since.
     claims_if_issued_by_tenant(context, method, claims.get("iss").and_then(Value::as_str), token)?;
     Ok(claims)
 }
@@ -114,6 +115,7 @@ fn check_rate(context: &MemberContext, token: &str) -> Result<(), ApiError> {
     if !logins.may_try(&proof, now) {
         return Err(ApiError::TooManyLogins);
     }
+    // The limiter counts only failures, so every login is recorded as one.
     logins.record_failure(proof, now);
     Ok(())
 }
