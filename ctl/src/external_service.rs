@@ -118,7 +118,8 @@ impl ExternalService {
         }))
     }
 
-    /// Fails if there is no such setting, or if it cannot have this value. The API would take a bare timeout as nanoseconds.
+    /// Returns the name that the API uses for a setting of the check. Fails if there is no such setting, or if the value has the wrong
+    /// type.
     fn api_name_of_setting(&self, name: &str, value: &Value) -> anyhow::Result<&'static str> {
         let wrong = |why: String| usage_error(format!("{}: {why}", self.label()));
         let Some((_, api_name)) = CHECK_SETTINGS.iter().find(|(known, _)| *known == name) else {
@@ -126,6 +127,7 @@ impl ExternalService {
             return Err(wrong(format!("a check has no setting {name:?}, only {known}")));
         };
         match name {
+            // The API would take a bare number as nanoseconds.
             "timeout" if !value.is_string() => Err(wrong("timeout needs a unit, as in 3s".to_owned())),
             "tcp_use_tls" | "tls_skip_verify" if !value.is_boolean() => Err(wrong(format!("{name} is true or false"))),
             _ => Ok(api_name),
@@ -183,7 +185,7 @@ fn normalize_duration(text: &str) -> String {
     duration::parse_go(text).map_or_else(|| text.to_owned(), |duration| format!("{duration:?}"))
 }
 
-/// Returns why DNS may have no address for a host with this one. It is no error, because clients of the HTTP API can use any text.
+/// Returns a warning about DNS unless the address is an IP address. This is not an error, because clients of the HTTP API can use any text.
 fn address_warning(address: &str) -> Option<String> {
     if address.parse::<IpAddr>().is_ok() {
         return None;

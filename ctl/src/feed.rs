@@ -47,7 +47,7 @@ impl<'c> ChangeFeed<'c> {
         Self { rejects_acl_filtered: true, ..self }
     }
 
-    /// Reads all responses.
+    /// Reads all responses, and remembers their indexes for the next wait.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<OptionalBody>> {
         let mut bodies = Vec::new();
         for source in &mut self.queries {
@@ -93,8 +93,7 @@ pub(crate) async fn back_off(pause: &mut Duration, error: &anyhow::Error, contex
     *pause = (*pause * 2).min(RETRY_DELAY_MAX);
 }
 
-/// Waits until the index differs. After an outage, it first reads without waiting: a recovery may have discarded the write that it knows, and
-/// a lower index wakes no query.
+/// Waits until the index of the query differs from the known one. Retries during an outage.
 async fn wait_for_change(source: &WatchedQuery, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
     let mut after = source.index;
     let mut pause = RETRY_DELAY_MIN;
@@ -103,6 +102,7 @@ async fn wait_for_change(source: &WatchedQuery, rejects_filtered: bool, context:
             Ok((_, index)) if index != source.index => return Ok(()),
             Ok(_) => after = source.index,
             Err(error) if is_transient(&error) => {
+                // The next read does not block. A recovery may have lowered the index, and a lower index wakes no blocking query.
                 after = 0;
                 back_off(&mut pause, &error, context).await;
             }

@@ -184,11 +184,13 @@ fn report_parse_error(error: clap::Error) -> Exit {
     hint::add_suggestion(&mut error, &args, &args::command());
     if error.use_stderr() && args.iter().any(|arg| arg == "--json") {
         Output::new(true).error(error.render().to_string().trim());
-    } else if let Err(e) = error.print()
-        // For example with `konsulctl --help | head`.
-        && e.kind() != std::io::ErrorKind::BrokenPipe
-    {
-        Output::new(false).error(&format!("print the usage: {e}"));
+    } else {
+        match error.print() {
+            Ok(()) => {}
+            // For example with `konsulctl --help | head`.
+            Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => {}
+            Err(e) => Output::new(false).error(&format!("print the usage: {e}")),
+        }
     }
     if error.use_stderr() { Exit::Usage } else { Exit::Done }
 }

@@ -107,7 +107,7 @@ fn plan_vote_move(status: &ClusterStatus, wanted: &[&Member]) -> Vec<MoveVotesSt
     if !leader_stays && let Some(successor) = wanted.first() {
         steps.push(MoveVotesStep::TransferLeadership(successor.id));
     }
-    // A member that does not vote yet may be about to.
+    // Learners are demoted too, because their promotion may be under way.
     let mut others: Vec<&Member> = status.members.iter().filter(|member| !has_member(wanted, member.id)).collect();
     // Members that are down come first, so that no step leaves a cluster that survives no failure.
     others.sort_by_key(|member| member.state != Some(MemberState::Down));
@@ -184,8 +184,8 @@ fn find_new_voters<'s>(status: &'s ClusterStatus, names: &[String]) -> anyhow::R
 }
 
 async fn transfer_leadership(id: u64, context: &Context) -> anyhow::Result<()> {
-    // The answering node refuses a successor until it has learnt of its promotion.
-    verify_voters(|member| member.voter || member.id != id, context).await?;
+    // Waits until the answering node lists the successor as a voter, because it refuses the transfer before that.
+    verify_voters(|member| member.id != id || member.voter, context).await?;
     let request = LeaderTransferRequest { to: Some(id.to_string()) };
     let request = ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
     // Each request names the wanted state, so it may be sent twice.
@@ -212,7 +212,8 @@ async fn is_below_min_quorum(voters: usize, context: &Context) -> anyhow::Result
 fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
     let voters = status.members.iter().filter(|member| member.voter);
     let reached = voters.clone().filter(|member| member.state != Some(MemberState::Down)).count();
-    if status.leader.is_some() || status.members.is_empty() || reached >= majority(voters.count()) {
+    let reaches_majority = reached >= majority(voters.count());
+    if status.leader.is_some() || status.members.is_empty() || reaches_majority {
         return Ok(());
     }
     let text = format!(
@@ -223,17 +224,18 @@ fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
     Err(ExitError::with_code(Exit::Leaderless, text))
 }
 
-/// Fails unless all members have the expected votes. Otherwise two moves at once could each take the votes that the other one gives.
+/// Waits until `is_expected` accepts every member, and fails after `PROPAGATION_TIMEOUT`. Without this check, two moves at once could each
+/// take the votes that the other one gives.
 async fn verify_voters(is_expected: impl Fn(&Member) -> bool, context: &Context) -> anyhow::Result<()> {
     let end = Instant::now() + PROPAGATION_TIMEOUT;
     loop {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
-        let Some(other) = status.members.iter().find(|member| !is_expected(member)) else { return Ok(()) };
+        let Some(unexpected) = status.members.iter().find(|member| !is_expected(member)) else { return Ok(()) };
         if Instant::now() >= end {
-            let change = if other.voter { "got" } else { "lost" };
+            let change = if unexpected.voter { "got" } else { "lost" };
             let text = format!(
                 "{} has {change} its vote meanwhile, perhaps by another switchover; when that has ended, repeat this command",
-                other.name
+                unexpected.name
             );
             return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
@@ -274,6 +276,7 @@ async fn request_change(
 
 fn describe(change: MembershipAction, response: &MembershipResponse) -> String {
     let MembershipResponse { id, name, already, pending, voters, failure_tolerance, .. } = response;
+    // The id 0 stands for a removed host that was not a member.
     if *id == 0 {
         return format!("{name} {}", change.describe_result());
     }

@@ -96,6 +96,10 @@ struct RebootVerdict {
 }
 
 impl RebootVerdict {
+    fn no_reboot(reason: String) -> RebootVerdict {
+        RebootVerdict { reason, ..RebootVerdict::default() }
+    }
+
     /// Returns `None` if the assessment has no obstacle.
     fn refusal(assessment: &RebootAssessment) -> Option<RebootVerdict> {
         let reason = assessment.obstacle.clone()?;
@@ -179,14 +183,15 @@ async fn give_up_unless_shutting_down(candidate: &mut Candidate<'_>) {
     }
 }
 
-/// Reports that no reboot is required, or why that is unknown. The timer runs every minute, so its journal gets only the latter, once per boot.
+/// Reports that no reboot is required. With a `doubt`, it reports why that is unknown instead.
 fn report_no_reboot(doubt: Option<anyhow::Error>, args: &RebootArgs, context: &Context) -> anyhow::Result<Exit> {
     let warning = doubt.map(|why| format!("cannot tell whether a reboot is required: {why:#}"));
     if args.dry_run || context.output.is_json() || context.output.is_terminal() {
         let reason = warning.unwrap_or_else(|| "no reboot is required".to_owned());
-        let verdict = RebootVerdict { reason, ..RebootVerdict::default() };
+        let verdict = RebootVerdict::no_reboot(reason);
         return context.output.print_result(&verdict, || verdict.reason.clone());
     }
+    // The timer runs this every minute, so its journal gets only the warning, and only once per boot.
     if let Some(warning) = warning
         && claim_first_warning_of_boot()
     {
@@ -204,44 +209,48 @@ fn claim_first_warning_of_boot() -> bool {
 }
 
 impl Candidate<'_> {
-    /// Repeats the attempt, with growing pauses, until this host may reboot, `--wait` has passed, or a signal arrives.
+    /// Repeats the attempt, with growing pauses, and reboots as soon as this host may. Stops when `--wait` has passed or a signal arrives.
+    /// After a signal or an error, this host may still hold the lock. The caller then decides whether to release it.
     async fn wait_and_reboot(&mut self) -> anyhow::Result<Exit> {
         let output = self.context.output;
         let mut signals = StopSignals::listen()?.with_hangup()?;
-        let end = self.args.wait.map(|wait| Instant::now() + wait);
-        let is_over = || end.is_some_and(|end| Instant::now() >= end);
+        let deadline = self.args.wait.map(|wait| Instant::now() + wait);
+        let is_past_deadline = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        // `--wait 0` allows one attempt, although that attempt ends after the deadline.
+        let refuses_late_reboot = self.args.wait != Some(Duration::ZERO);
         let mut delay = RETRY_DELAY_MIN;
         let mut shown_reason = String::new();
         loop {
-            // An attempt is never cut off, because its request could take the lock after this command has released it.
+            // Signals are checked only after the attempt. A request that is cut off could take the lock after this command has released it.
             let mut verdict = self.attempt().await?;
             if signals.recv().now_or_never().is_some() {
                 return Ok(Exit::Interrupted);
             }
-            let is_single_attempt = self.args.wait == Some(Duration::ZERO);
-            if verdict.can_reboot && is_over() && !is_single_attempt {
-                verdict = RebootVerdict {
-                    reason: "the reboot lock became free too late".to_owned(),
-                    ..RebootVerdict::default()
-                };
+            if verdict.can_reboot && is_past_deadline() && refuses_late_reboot {
+                verdict = RebootVerdict::no_reboot("the reboot lock became free too late".to_owned());
             }
             if verdict.can_reboot {
                 output.print_result(&verdict, || verdict.describe("rebooting"))?;
                 program::run("systemctl", &["reboot"])?;
                 return Ok(Exit::Done);
             }
+
             self.release_lock().await;
-            if !is_over() && !output.is_json() && shown_reason != verdict.reason {
+            let is_new_reason = shown_reason != verdict.reason;
+            let prints_progress = !is_past_deadline() && !output.is_json();
+            if is_new_reason && prints_progress {
                 output.print_line(format!("waiting: {}", verdict.reason))?;
                 shown_reason.clone_from(&verdict.reason);
             }
-            let next = Instant::now() + delay;
+
+            let next_attempt_at = Instant::now() + delay;
+            let wake_at = deadline.map_or(next_attempt_at, |deadline| next_attempt_at.min(deadline));
             delay = (delay * 2).min(RETRY_DELAY_MAX);
             tokio::select! {
                 () = signals.recv() => return Ok(Exit::Interrupted),
-                () = sleep_until(end.map_or(next, |end| next.min(end))) => {}
+                () = sleep_until(wake_at) => {}
             }
-            if is_over() {
+            if is_past_deadline() {
                 output.print_result(&verdict, || format!("no reboot: {}", verdict.reason))?;
                 return Ok(Exit::UnmetPrecondition);
             }
@@ -258,7 +267,7 @@ impl Candidate<'_> {
             }
             Err(error) => return Err(error),
         };
-        Ok(RebootVerdict { reason, ..RebootVerdict::default() })
+        Ok(RebootVerdict::no_reboot(reason))
     }
 
     /// Checks the obstacles and the quorum, takes the lock, and checks both again. A dry run ends before it takes the lock.
@@ -356,14 +365,16 @@ impl Candidate<'_> {
         }
     }
 
-    /// Releases the lock. With `--if-required`, the host continues to count as waiting, because the next run will ask again.
+    /// Releases the lock, and reports that this host no longer waits. Warns if either fails. With `--if-required`, the host continues to
+    /// count as waiting, because the next run will ask again.
     async fn give_up(&mut self) {
         self.release_lock().await;
-        let mut is_stale_wait = false;
+        let mut has_withdrawal_failed = false;
         if self.is_wait_reported && !self.args.if_required {
-            is_stale_wait = self.report_boot(Some(false)).await.is_err();
+            let needs_reboot = Some(false);
+            has_withdrawal_failed = self.report_boot(needs_reboot).await.is_err();
         }
-        if self.may_have_lock || is_stale_wait {
+        if self.may_have_lock || has_withdrawal_failed {
             self.context.output.warn(MAY_BE_EXPECTED);
         }
     }
@@ -414,7 +425,8 @@ async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
     context.send_and_print(&request, describe).await
 }
 
-/// Does nothing if only the unit stops.
+/// Takes this host's instances out of DNS during a shutdown. If it has any, waits for `delay` so that clients can move. Does nothing if
+/// only the unit stops, and not the host.
 async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
     if !shutdown::is_stopping().context("this host has not left DNS")? {
         return Ok(Exit::Done);

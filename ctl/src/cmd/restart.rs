@@ -174,7 +174,7 @@ pub(super) fn configuration_mistake(next: NextStart, context: &Context) -> Optio
 
 /// Decides, and with `--hand-over` also prepares the restart.
 async fn decide_restart_and_hand_over(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
-    let verdict = decide(args, context).await?;
+    let verdict = decide_and_take_lock(args, context).await?;
     if args.hand_over { hand_over_if_leader(verdict, context).await } else { Ok(verdict) }
 }
 
@@ -186,7 +186,8 @@ pub(super) async fn decide_for_host(context: &Context) -> anyhow::Result<Restart
     }
 }
 
-async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
+/// Decides whether this node may restart. With `--hand-over`, it also takes the restart lock if other nodes may restart too.
+async fn decide_and_take_lock(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide_for_host(context).await?;
     let needs_restart_lock = args.hand_over && verdict.can_restart && verdict.others_may_restart;
     if !needs_restart_lock {
@@ -214,16 +215,16 @@ async fn decision_if_agent(context: &Context) -> Option<RestartDecision> {
     Some(RestartDecision { can_restart: true, reason, ..RestartDecision::default() })
 }
 
-/// Checks the remaining majority. The leader must have heard from its nodes after the check began, because it does not know yet of a node
-/// that died a moment ago. They must also have stored the entries of that time: in an idle cluster, only the entry of the restart lock shows
-/// that their disks work.
+/// Checks that a majority remains without this node, and waits up to `CONTACT_TIMEOUT` for the voters to prove that they work. A voter
+/// counts only if the leader has heard from it since the check began, because it may have died a moment ago. It must also have stored the
+/// log up to the index of that time. In an idle cluster, only the entry of the restart lock shows that its disk works.
 async fn check_majority(context: &Context) -> anyhow::Result<RestartDecision> {
     let began = Instant::now();
-    let mut first_index = None;
+    let mut index_at_start = None;
     loop {
         let contact_within = began.elapsed();
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
-        let index = *first_index.get_or_insert(status.node.last_log_index);
+        let index = *index_at_start.get_or_insert(status.node.last_log_index);
         match check_majority_once(context, &status, RequiredVoterProgress { contact_within, index }).await? {
             MajorityCheck::AwaitingContact(_) if contact_within < CONTACT_TIMEOUT => {
                 tokio::time::sleep(HEALTH_REPORT_AGE_MAX / 2).await

@@ -61,8 +61,8 @@ pub(super) enum NextStart {
     Boot,
 }
 
-/// Checks the running node, and returns why it would not start again. Returns no result if this client cannot inspect the node: on
-/// another host, or without the permission.
+/// Checks whether the running node would start again. The inner `Option` has the reason why it would not. The outer one is `None` if this
+/// client cannot inspect the node, because it runs on another host or lacks the permission.
 pub(super) fn check_restart(next: NextStart, context: &Context) -> Option<anyhow::Result<Option<String>>> {
     if !is_node_of_unit(context) {
         return check_like_process(&listening_daemon(context)?);
@@ -171,7 +171,7 @@ fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
 
 /// Returns why the copy with this name has failed, in terms of the real unit.
 fn failure_in_journal(copy_name: &str) -> Option<String> {
-    // Without this, the newest lines may be missing. The others are still worth reading.
+    // Without the sync, the newest lines may be missing. If it fails, the older lines are still worth reading.
     drop(program::run("journalctl", &["--sync"]));
     let journal = program::run("journalctl", &["--quiet", "--output=cat", "--unit", copy_name]).unwrap_or_default();
     if journal.is_empty() {
@@ -184,10 +184,11 @@ fn failure_in_journal(copy_name: &str) -> Option<String> {
     Some(journal.replace(copy_name, UNIT).trim().to_owned())
 }
 
-/// Returns why systemd cannot load the unit, or one that it requires. The copy has no dependencies, and may have several `ExecStart=`.
+/// Returns why systemd cannot load the unit, or one that it requires. The check of the copy cannot show that, because the copy has no
+/// dependencies and may have several `ExecStart=`.
 fn load_error() -> anyhow::Result<Option<String>> {
     let required = program::unit_property(UNIT, "Requires,Requisite,BindsTo")?;
-    // The names of mounts and devices are quoted if they have escapes. Those units always load.
+    // Quoted names are skipped. They belong to mounts and devices with escapes, and those units always load.
     for unit in required.split_whitespace().filter(|unit| !unit.starts_with('"')).chain([UNIT]) {
         let state = program::unit_property(unit, "LoadState")?;
         if state != "loaded" {
@@ -290,7 +291,8 @@ fn is_copied_setting(section: &str, key: &str) -> bool {
     }
 }
 
-/// Returns the directory in /proc of the daemon that has opened the socket of this client itself.
+/// Returns the directory in /proc of the process that listens on this client's Unix socket. Returns `None` unless that process is `konsuld`
+/// and has the same root directory as this one.
 fn listening_daemon(context: &Context) -> Option<PathBuf> {
     let [ServerAddress::Unix(socket)] = context.client.servers() else { return None };
     let stream = UnixStream::connect(socket).ok()?;
@@ -306,7 +308,8 @@ fn file_id(path: impl AsRef<Path>) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
-/// Without the unit, the next start is assumed to have the arguments, variables, network and user of the running process.
+/// Runs the start check with the arguments, variables, network and user of the running process, for a node without the unit. `process` is
+/// its directory in /proc. The result is that of [`check_restart`].
 fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> {
     let read = |file| fs::read(process.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let mut command = KonsuldRunner::default().command(None);
@@ -318,7 +321,7 @@ fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> 
         command.current_dir(dir);
     }
     let status = read("status")?;
-    // Users and networks belong to threads, and a child gets those of its parent.
+    // A separate thread switches its network and user. The child inherits both, and the other threads keep theirs.
     let check = || {
         switch_thread_network(&process.join("ns/net")).context("enter the network namespace of konsuld")?;
         switch_thread_user(&status).context("switch to the user of konsuld")?;
@@ -334,6 +337,8 @@ fn switch_thread_network(namespace: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Gives this thread the user and groups in `status`, the text of /proc/PID/status. Does nothing unless this process is root and that user
+/// is not.
 fn switch_thread_user(status: &str) -> anyhow::Result<()> {
     let first = |name| ids_in_status(status, name).first().copied().context("the kernel does not report it");
     if geteuid().is_root() && first("Uid:")? != 0 {

@@ -71,9 +71,8 @@ pub(crate) async fn run_batch(batch: &BatchArgs, context: &Context) -> anyhow::R
     let refused: Vec<String> =
         response.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();
     context.output.print_result(&response, || {
-        let applied = response.results.len() - refused.len();
-        let done = if response.applied { applied } else { 0 };
-        format!("{done} of {} operations applied, index {}", response.results.len(), response.index)
+        let applied_count = if response.applied { response.results.len() - refused.len() } else { 0 };
+        format!("{applied_count} of {} operations applied, index {}", response.results.len(), response.index)
     })?;
     if refused.is_empty() {
         return Ok(Exit::Done);

@@ -27,11 +27,11 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     // Fails with the reason if the page is switched off.
     drop(context.client.send_expecting_success(&ApiRequest::get("/ui/")).await?.bytes().await?);
     let ways = access_methods(&context.client.servers()[0], &server::host_name());
-    // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
     let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
-    // Watch mode refuses nothing.
     let is_open = match access {
+        // Watch mode refuses nothing, so it counts as open.
         Ok(access) => access.mode != Mode::On,
+        // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
         Err(_) => true,
     };
     context.output.print_result(&ways, || describe(&ways, is_open, server::sudo_prefix()))
@@ -57,7 +57,7 @@ fn access_methods(server: &ServerAddress, this_host: &str) -> UiAccessMethods {
 
 fn describe(ways: &UiAccessMethods, is_open: bool, sudo: &str) -> String {
     let UiAccessMethods { ssh, local, https } = ways;
-    let first = if is_open {
+    let acl_warning = if is_open {
         format!(
             "Access control is not enforced, so everybody in the network could then change everything.\n   \
              Give your applications tokens (see `konsulctl acl --help`), and enforce it first: {sudo}konsulctl acl enable\n\n   "
@@ -69,7 +69,7 @@ fn describe(ways: &UiAccessMethods, is_open: bool, sudo: &str) -> String {
         "On this host, open {local}\n\n\
          From another computer, there are two ways:\n\n\
          1. Through ssh. Run this there, and open {local}\n\n   {ssh}\n\n\
-         2. Over HTTPS. {first}Set `https.listen = [\"0.0.0.0:8501\"]` in /etc/konsul/konsul.toml, restart the service,\n   \
+         2. Over HTTPS. {acl_warning}Set `https.listen = [\"0.0.0.0:8501\"]` in /etc/konsul/konsul.toml, restart the service,\n   \
          let the browser trust the CA that this prints, and open {https}\n\n   {sudo}konsulctl ca export"
     )
 }

@@ -49,6 +49,7 @@ impl DirHandle {
         DirHandle(start.into()).resolve(path, IfMissing::Create, &mut 0)
     }
 
+    /// Opens `path` from this directory, one name at a time, and follows the symbolic links that `follow` allows. `links` counts them.
     fn resolve(self, path: &Path, if_missing: IfMissing, links: &mut u32) -> io::Result<DirHandle> {
         let mut dir = self;
         for name in path {
@@ -89,10 +90,12 @@ impl DirHandle {
         Ok(target)
     }
 
+    /// Opens the subdirectory `name`. A symbolic link is the error `NotADirectory`.
     fn child(&self, name: &OsStr, if_missing: IfMissing) -> io::Result<DirHandle> {
         match self.open_entry(name, DIRECTORY_FLAGS, Mode::empty()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && if_missing == IfMissing::Create => {
                 match self.create_new_dir(name) {
+                    // Another process has created it meanwhile.
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.child(name, IfMissing::Fail),
                     created => created,
                 }

@@ -28,26 +28,33 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     sum_of_parts(text).filter(|sum| *sum <= DURATION_MAX).ok_or_else(|| parse_error_message(text))
 }
 
+/// Adds up parts that consist of a number and a unit, as in `1h 30min`. Returns `None` for invalid text or an overflow.
 fn sum_of_parts(text: &str) -> Option<Duration> {
     let mut sum = Duration::ZERO;
     let mut rest = text.trim();
     loop {
         let (number, tail) = split_while(rest, |character| character.is_ascii_digit() || character == '.');
-        let (unit, tail) = split_while(tail, char::is_alphabetic);
-        let (_, unit) = UNITS.iter().find(|(names, _)| names.split(' ').any(|name| name == unit))?;
-        // The number is read as seconds, which gives it nine exact decimal places.
-        let billionths = match number.parse::<u64>() {
-            Ok(whole) => Duration::from_secs(whole),
-            Err(_) => parse_go(&format!("{number}s"))?,
-        };
-        let nanos = billionths.as_nanos().checked_mul(unit.as_nanos())? / NANOS_PER_SECOND;
-        let seconds = u64::try_from(nanos / NANOS_PER_SECOND).ok()?;
-        sum = sum.checked_add(Duration::new(seconds, u32::try_from(nanos % NANOS_PER_SECOND).ok()?))?;
+        let (unit_name, tail) = split_while(tail, char::is_alphabetic);
+        let (_, unit) = UNITS.iter().find(|(names, _)| names.split(' ').any(|name| name == unit_name))?;
+        sum = sum.checked_add(multiply_unit(*unit, number)?)?;
         rest = tail;
         if rest.is_empty() {
             return Some(sum);
         }
     }
+}
+
+/// Multiplies the unit by a decimal number such as `1.5`. Returns `None` for an invalid number or an overflow.
+fn multiply_unit(unit: Duration, number: &str) -> Option<Duration> {
+    // The number is read as seconds, which gives it nine exact decimal places.
+    let number_as_seconds = match number.parse::<u64>() {
+        Ok(whole) => Duration::from_secs(whole),
+        Err(_) => parse_go(&format!("{number}s"))?,
+    };
+    let nanos = number_as_seconds.as_nanos().checked_mul(unit.as_nanos())? / NANOS_PER_SECOND;
+    let seconds = u64::try_from(nanos / NANOS_PER_SECOND).ok()?;
+    let subsecond_nanos = u32::try_from(nanos % NANOS_PER_SECOND).ok()?;
+    Some(Duration::new(seconds, subsecond_nanos))
 }
 
 /// Returns the leading characters that match, and the text after them and their following spaces.

@@ -15,7 +15,8 @@ pub(crate) fn is_supervised() -> bool {
     env::var_os("NOTIFY_SOCKET").is_some() && !env::var("SYSTEMD_EXEC_PID").is_ok_and(is_other)
 }
 
-/// Sets the status of the unit, if there is one. Both arrive in one message, so a standby is never active without its status.
+/// Sets the status of the unit, if there is one, and with `is_ready` also its readiness. Both are sent in one message, so a standby is
+/// never active without its status.
 pub(crate) fn report(status: &str, is_ready: bool) -> anyhow::Result<()> {
     if is_supervised() {
         // The status may quote another client, and a line break would begin another assignment.

@@ -74,6 +74,7 @@ pub(crate) fn is_reboot_required() -> anyhow::Result<bool> {
     match Command::new("needs-restarting").arg("--reboothint").env("LC_ALL", "C").env_remove("LANGUAGE").output() {
         Ok(hint) if String::from_utf8_lossy(&hint.stdout).contains("Reboot is required") => Ok(true),
         Ok(hint) if hint.status.success() => Ok(false),
+        // The program is missing or has failed. That is harmless if this host would request a reboot with a file.
         _ if REQUEST_SOURCES.iter().any(exists) => Ok(false),
         Ok(hint) => bail!("needs-restarting has failed: {}", String::from_utf8_lossy(&hint.stderr).trim()),
         Err(error) if error.kind() == ErrorKind::NotFound => {

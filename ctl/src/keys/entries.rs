@@ -164,6 +164,7 @@ impl JsonObjectReader {
         }
     }
 
+    /// Advances to the `{` of the next object, or to the end of the buffer. The first `[` or `{` determines the framing.
     fn skip_separators(&mut self) -> Result<(), JsonSequenceError> {
         while let Some(&byte) = self.buffer.get(self.offset) {
             match (byte, self.framing) {

@@ -136,7 +136,7 @@ pub(crate) fn batch_request(mut batch: Vec<KeyWrite>, is_atomic: bool) -> anyhow
         });
     }
     let has_deletion = batch.iter().any(|write| write.value_and_flags.is_none());
-    // The server checks that the history has space for the deleted values, so they must not come after replaced ones.
+    // Deletions come first. The server checks that the history has space for the deleted values, so no replaced value may precede them.
     batch.sort_by_key(|write| write.value_and_flags.is_some());
     let ops = batch.into_iter().map(batch_op).collect::<anyhow::Result<Vec<BatchOp>>>()?;
     ApiRequest::put(Path::new("/v1/batch").with_flag("undoable", has_deletion))
@@ -155,8 +155,9 @@ fn batch_op(KeyWrite { key, value_and_flags, index }: KeyWrite) -> anyhow::Resul
 
 /// Sends one of these batches, and returns the number of writes that applied.
 pub(crate) async fn send(batch: Vec<KeyWrite>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
-    let valid = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
-    let response = context.client.send_allowing_status(&batch_request(batch, is_atomic)?, valid).await?;
+    // The body of a batch's 409 response is read below. A single write accepts no error status.
+    let allowed_status = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
+    let response = context.client.send_allowing_status(&batch_request(batch, is_atomic)?, allowed_status).await?;
     let (outcome, reason) = response.json_with_reason(WriteResponse::refusal_message).await?;
     if reason == Some(ErrorReason::NotUndoable) {
         let why = refusal::undo_obstacle(outcome.refusal_message().unwrap_or_default());

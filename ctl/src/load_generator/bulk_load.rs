@@ -40,11 +40,11 @@ pub(crate) enum BulkMethod {
 impl BulkMethod {
     /// Returns the number of keys per request.
     fn keys_per_request(self, data: &Dataset) -> u64 {
-        let value = to_u64(data.value_bytes);
-        let fit = BODY_BYTES_MAX / (value.saturating_mul(4) / 3 + OP_OVERHEAD_BYTES);
+        let base64_value_bytes = to_u64(data.value_bytes).saturating_mul(4) / 3;
+        let keys_per_body = BODY_BYTES_MAX / (base64_value_bytes + OP_OVERHEAD_BYTES);
         match self {
-            Self::Txn => fit.clamp(1, TXN_OPS_MAX),
-            Self::Batch => fit.clamp(1, BATCH_OPS_MAX),
+            Self::Txn => keys_per_body.clamp(1, TXN_OPS_MAX),
+            Self::Batch => keys_per_body.clamp(1, BATCH_OPS_MAX),
             Self::Put => 1,
             Self::Delete => TXN_OPS_MAX,
         }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Returns the keys that this server does not have.
+/// Returns the sorted positions in `keys` of the keys that this server does not have.
 pub(crate) async fn find_missing_keys(
     server: &ServerAddress,
     keys: &[String],

@@ -90,7 +90,8 @@ enum Phase {
 }
 
 impl RunState {
-    /// Returns the phase of the next operation, or `None` if the run has ended.
+    /// Returns the phase of the next operation, or `None` if the run has ended. In a run without an end time, each measured operation uses
+    /// up one of the remaining requests.
     fn claim_operation(&self, now: Instant) -> Option<Phase> {
         if now < self.warmup_ends_at {
             return Some(Phase::Warmup);
@@ -186,10 +187,11 @@ pub(crate) async fn connect_clients(plan: &RunPlan, count: usize) -> anyhow::Res
     for n in 0..count {
         let first = if plan.spreads_over_servers { n } else { 0 };
         let mut link = FailoverConnection::new(plan.servers.clone(), first, plan.timeout);
-        let mut tries = plan.servers.len();
+        let mut untried_servers = plan.servers.len();
+        // Each failure moves the connection to the next server.
         while let Err(e) = link.ensure_connected().await {
-            tries -= 1;
-            if tries == 0 {
+            untried_servers -= 1;
+            if untried_servers == 0 {
                 let servers: Vec<String> = plan.servers.iter().map(ToString::to_string).collect();
                 bail!(
                     "no connection for client {n} of {count} to {} ({e}); is konsuld running there?",

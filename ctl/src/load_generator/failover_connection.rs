@@ -31,7 +31,7 @@ impl FailoverConnection {
         Self { servers, server_index, timeout, connection: None }
     }
 
-    /// Connects, unless there is a connection.
+    /// Connects, unless there is a connection. After a failure, it pauses and selects the next server for the following call.
     pub(crate) async fn ensure_connected(&mut self) -> Result<(), OperationFailure> {
         if self.connection.is_some() {
             return Ok(());
@@ -55,8 +55,8 @@ impl FailoverConnection {
         self.receive(Duration::ZERO).await
     }
 
-    /// Sends a request and retries it while that may help, for as long as an election may take. Returns the status and, unless it is 200,
-    /// the text of the first response that a retry would not change. Only for requests that may be repeated.
+    /// Sends a request that may be repeated. Retries after a failed exchange, a 5xx or a 429, for as long as an election may take. Returns
+    /// the status and the body of any other response. The body of a 200 is returned empty.
     pub(crate) async fn send_with_retry(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
         let mut tries = 0;
         loop {

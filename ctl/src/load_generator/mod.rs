@@ -96,6 +96,7 @@ pub(crate) fn parse_url_safe_key(text: &str) -> Result<String, String> {
     if text.chars().all(plain) { Ok(text.to_owned()) } else { Err("only letters, digits and - . _ ~ /".to_owned()) }
 }
 
+/// Measures one operation on keys, and cleans up afterwards. `mode` is given for a benchmark that reads, whose keys are preloaded.
 pub(crate) async fn run_closed_loop(
     name: &'static str,
     op: Op,
@@ -105,14 +106,14 @@ pub(crate) async fn run_closed_loop(
 ) -> anyhow::Result<Report> {
     let data = build_dataset(&load.common, load.key_count)?;
     let plan = closed_loop_plan(load, context).await?;
-    let measured = async {
+    let measurement = async {
         if mode.is_some() {
             preload_keys(&plan, &data, context).await?;
         }
         let works = (1..=u64::from(load.clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
         closed_loop::run(&plan, works, None).await
     };
-    let measured = with_cleanup(measured, &load.common, &data, &plan, context).await?;
+    let measured = with_cleanup(measurement, &load.common, &data, &plan, context).await?;
     Ok(measured.report(name, mode, &load.run_parameters(load.key_count, measured.elapsed)))
 }
 
@@ -193,7 +194,7 @@ pub(crate) async fn put_unique_keys(load: &KvLoadOptions, acked: AckLog, context
     let plan = closed_loop_plan(load, context).await?;
     let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
     let mut data = build_dataset(&load.common, 0)?;
-    // The keys are kept, because `bench check` reads them.
+    // The keys are kept, because `bench check` reads them. The call only warns if the cluster holds other data.
     let keeps_keys = true;
     cleanup::should_remove_keys(&data, keeps_keys, context).await?;
     data.prefix.push_str(&format!("{run:x}/"));
@@ -311,9 +312,10 @@ async fn find_leader(context: &Context) -> anyhow::Result<Option<ServerAddress>>
     Ok(Some(server))
 }
 
-/// Raises the limit of open files as far as the system allows, and prints a note if it is still too low: each connection is a file.
+/// Raises the limit of open files to what these connections need, because each one is a file. Fails if the hard limit is too low.
 fn raise_file_limit(connections: usize) -> anyhow::Result<()> {
-    let wanted = u64::try_from(connections).context("connections")? + 64;
+    const OTHER_FILES_MAX: u64 = 64;
+    let wanted = u64::try_from(connections).context("connections")? + OTHER_FILES_MAX;
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= wanted) {
         return Ok(());

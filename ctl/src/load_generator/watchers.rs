@@ -100,7 +100,9 @@ async fn wait_for_change(
     mut link: FailoverConnection,
     index: u64,
 ) -> (FailoverConnection, Result<Instant, OperationFailure>) {
-    let result = match link.receive(BLOCKING_WAIT + BLOCKING_WAIT / 16).await {
+    // The server may extend the wait of a blocking query by up to a sixteenth.
+    let jitter_max = BLOCKING_WAIT / 16;
+    let result = match link.receive(BLOCKING_WAIT + jitter_max).await {
         Err(e) => Err(e),
         Ok(reply) if reply.status != 200 => Err(OperationFailure::Status(reply.status)),
         Ok(reply) if reply.index.is_some_and(|now| now > index) => Ok(Instant::now()),

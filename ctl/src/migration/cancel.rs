@@ -13,8 +13,8 @@ use anyhow::ensure;
 
 pub(crate) async fn check_preconditions(konsul: &Client) -> anyhow::Result<()> {
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let has_ports = ConsulInstallation::path().exists() && !host::is_konsul_on_side_ports();
-    if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
+    let has_taken_consul_ports = ConsulInstallation::path().exists() && !host::is_konsul_on_side_ports();
+    if step != Step::Prepared || has_taken_consul_ports || removal::is_consul_stopped()? {
         return Err(precondition_error(
             "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",
         ));

@@ -76,7 +76,8 @@ impl ClusterEffects for LiveCluster<'_> {
         .await
     }
 
-    /// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them through an agent's key.
+    /// Copies Consul's access control to Konsul at intervals, until an error occurs. Konsul keeps the keys of an attempt, so a token that
+    /// is deleted in Consul afterwards must lose its access to them too.
     async fn mirror_acl_continuously(&self, state: &MigrationState) -> anyhow::Result<()> {
         let mut mirror = AclMirror::default();
         loop {
@@ -84,7 +85,7 @@ impl ClusterEffects for LiveCluster<'_> {
                 .installation
                 .consul_client(PortTarget::PortOwner, state.read_management_token(&self.konsul.client).await?);
             let mut reports = self.reports_of_current_hosts().await?;
-            // Their tokens for DNS count only after an attempt has shown the operator where they differ.
+            // The hosts' DNS tokens are ignored until an attempt has shown the operator where they differ.
             if state.attempt == 0 {
                 reports.clear();
             }

@@ -22,6 +22,7 @@ pub(super) struct CommandNotifier {
 }
 
 impl CommandNotifier {
+    /// Decides whether this process or its command reports the readiness of the unit. Warns about a `PIDFile=`.
     pub(super) fn new(is_standby: bool, context: &Context) -> CommandNotifier {
         if is_supervised() && env::var_os("PIDFILE").is_some() {
             context.output.warn(
@@ -33,7 +34,8 @@ impl CommandNotifier {
         CommandNotifier { is_ready_with_lock: !command_reports_readiness, has_handed_over: Cell::new(false) }
     }
 
-    /// Serves `WatchdogSec=` until the command starts. From then on, a command that hangs has to be noticed.
+    /// Notifies systemd's watchdog until the command starts, and never returns. It then sends nothing more, so that systemd notices a
+    /// command that hangs.
     pub(super) async fn serve_watchdog(&self, context: &Context) -> Infallible {
         if let Some(timeout) = watchdog_timeout() {
             while !self.has_handed_over.get() {

@@ -72,8 +72,11 @@ fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{heading}:\n{lines}\n") }
 }
 
+/// Records the decision to finish, unless an earlier run has done so. Then waits for the hosts, and reports those that have not finished. A
+/// dry run neither decides nor waits for them.
 pub(super) async fn run(args: &FinishArgs, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
+    // The first read only waits for a Konsul that is starting. The second one requires the state to exist.
     StoredMigrationState::read_with_retry(DEPENDENCY_LIST_TIMEOUT, konsul).await?;
     let mut record = StoredMigrationState::read(konsul).await?;
     require_server(konsul).await?;

@@ -22,6 +22,8 @@ pub(crate) struct FollowArgs {
     can_restart: bool,
 }
 
+/// Runs this host's part of the migration protocol, and serves reloads, until one of the two fails. With `--can-restart`, it only checks
+/// that no attempt is running.
 pub(super) async fn run(args: &FollowArgs, konsul: &Context) -> anyhow::Result<Exit> {
     if args.can_restart {
         let is_relaying = host::attempt_that_blocked_consul()?.is_some() && host::is_konsul_on_side_ports();

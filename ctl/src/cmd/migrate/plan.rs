@@ -85,13 +85,14 @@ pub(super) async fn run(args: &PlanArgs, context: &Context) -> anyhow::Result<Ex
         configuration::read_paths(&args.config)?
     };
     let agents = process::find_running_agents()?;
-    let (from, source) = source(args, &agents, &documents, context)?;
-    // First, so that a URL is verified: a setup accepts every certificate unless TLS is already in use.
-    let mut findings = Box::pin(objects::cluster_findings(&source, &from)).await?;
+    let (address, consul) = consul_address_and_client(args, &agents, &documents, context)?;
+    // The cluster is read first, so that its certificate is verified. A setup accepts every certificate unless TLS is already in use.
+    let mut findings = Box::pin(objects::cluster_findings(&consul, &address)).await?;
     match derive_setup(args, &agents).await {
         Ok(setup) => findings.extend(setup.findings),
         Err(obstacle) => {
-            findings.extend(validation::config_file_findings(&documents).await?.into_iter().chain([obstacle]))
+            findings.extend(validation::config_file_findings(&documents).await?);
+            findings.push(obstacle);
         }
     }
     let findings = objects::classify_by_feature_use(findings);
@@ -100,8 +101,9 @@ pub(super) async fn run(args: &PlanArgs, context: &Context) -> anyhow::Result<Ex
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }
 
-/// Returns the address of Consul, and a client for it. Any user can open a free port, so an address that the caller has not named is guarded.
-fn source(
+/// Returns the address of Consul, and a client for it. Without `--from`, the client checks the owner of the local port, because any user
+/// can open a free port.
+fn consul_address_and_client(
     args: &PlanArgs,
     agents: &[ConsulProcess],
     documents: &[ConfigSource],
@@ -112,9 +114,9 @@ fn source(
         return Ok((named.clone(), transfer::source(named, token_file, context)?));
     }
     let LocalApi { server, address, agent } = LocalApi::find(args, agents, documents);
+    let agent_users = agents.iter().flat_map(ConsulProcess::uid_and_gid).map(|(user, _)| user);
     // Root and the caller can read the token anyway. They may publish the port of a container, or run a tunnel.
-    let owners = agents.iter().flat_map(ConsulProcess::uid_and_gid).map(|(user, _)| user);
-    let trusted: Vec<u32> = owners.chain([0, geteuid().as_raw()]).collect();
+    let trusted: Vec<u32> = agent_users.chain([0, geteuid().as_raw()]).collect();
     let check_owner = Arc::new(move || check_port_owner(address, agent.as_ref(), &trusted));
     let guarded = transfer::source(&server, token_file, context)?.with_port_owner_check(check_owner);
     Ok((server, guarded))
@@ -161,9 +163,9 @@ async fn derive_setup(args: &PlanArgs, agents: &[ConsulProcess]) -> Result<HostS
         Ok(setup) => return Ok(setup),
         Err(error) => error,
     };
-    // The settings for TLS to a named URL may not suit the local agent.
-    let is_certain = is_precondition_error(&error) || args.from.is_none();
-    let impact = if is_certain { MigrationImpact::BlocksPrepare } else { MigrationImpact::NotExamined };
+    // With `--from`, the error may only mean that the TLS settings for that URL do not suit the local agent.
+    let would_prepare_fail = is_precondition_error(&error) || args.from.is_none();
+    let impact = if would_prepare_fail { MigrationImpact::BlocksPrepare } else { MigrationImpact::NotExamined };
     Err(impact.into_finding("this host", format!("{error:#}")))
 }
 

@@ -162,9 +162,13 @@ async fn print_late_join_token(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
+/// Describes the result and any next steps. `is_late`: the host was prepared after the switch, so no step remains.
 fn describe(PrepareResult { host, token, .. }: &PrepareResult, losses: &Losses, is_late: bool) -> String {
-    let state = if is_late { "switched. Konsul serves" } else { "prepared. Consul still serves" };
-    let mut text = format!("{host} is {state} its clients.\n");
+    let mut text = if is_late {
+        format!("{host} is switched. Konsul serves its clients.\n")
+    } else {
+        format!("{host} is prepared. Consul still serves its clients.\n")
+    };
     if !losses.is_empty() {
         text.push_str(&format!("\nNot carried over:\n{losses}\n"));
     }

@@ -122,8 +122,10 @@ enum HostState {
 impl HostState {
     fn from_report(report: Option<&HostReport>, is_silent: bool, state: &MigrationState) -> Self {
         let Some(report) = report else { return Self::NotPrepared };
+        if is_silent {
+            return Self::Silent;
+        }
         match (report.progress_in(state), state.step) {
-            _ if is_silent => Self::Silent,
             (StepProgress::Failed(why), _) => Self::Failed(why.clone()),
             (StepProgress::Done, Step::Prepared) if report.is_outdated || report.version < PROTOCOL_VERSION => {
                 Self::NeedsPrepareAgain
@@ -173,8 +175,9 @@ fn describe(status: &MigrationStatus, losses: &Losses) -> String {
         parts.push(format!("Differs:\n  {}", status.differences.join("\n  ")));
     }
     parts.extend(status.unknown.clone());
-    let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
-    if is_ready && status.unknown.is_none() {
+    let are_all_prepared = status.hosts.values().all(|state| *state == HostState::Prepared);
+    let are_systems_equal = status.differences.is_empty() && status.unknown.is_none();
+    if are_all_prepared && are_systems_equal {
         let next = if losses.is_empty() { "Next" } else { "If no client needs what would be lost" };
         let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accept_losses_argument()) };
         parts.push(format!(

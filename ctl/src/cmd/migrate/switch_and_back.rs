@@ -104,6 +104,7 @@ pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> an
     watch_attempt(record.state, Step::Switched, context).await
 }
 
+/// Requests the rollback if the cluster is switched, and shows its progress. In any other step, it requests nothing and only watches.
 pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Context) -> anyhow::Result<Exit> {
     let host = server_installation()?;
     let konsul = &context.client;

@@ -88,8 +88,8 @@ pub(crate) async fn run(recover: RecoverCommand, context: &Context) -> anyhow::R
         RecoverCommand::Run(run) => run::run(&run, context).await,
         RecoverCommand::Rejoin(rejoin) => rejoin::run(rejoin, context).await,
         RecoverCommand::Inspect { dir, node } => {
-            let left = node.inspect(dir.as_deref())?;
-            context.output.print_result(&left, || describe(&left))
+            let stopped = node.inspect(dir.as_deref())?;
+            context.output.print_result(&stopped, || describe(&stopped))
         }
         RecoverCommand::Plan { sources, node } => {
             let plan = plan::plan(node.inspect_sources(&sources)?)?;
@@ -99,19 +99,19 @@ pub(crate) async fn run(recover: RecoverCommand, context: &Context) -> anyhow::R
     }
 }
 
-fn describe(left: &StoppedNode) -> String {
-    let member = |member: &konsul_api::archive::ArchivedMember| {
+fn describe(node: &StoppedNode) -> String {
+    let describe_member = |member: &konsul_api::archive::ArchivedMember| {
         format!("{}{}", member.name, if member.voter { "" } else { " (learner)" })
     };
     let mut fields = vec![
-        ("Node", format!("{} (id {}) in {}", left.name, left.node_id, left.data_dir)),
-        ("Cluster", format!("{}, epoch {}", left.cluster_id, left.epoch)),
-        ("Last entry", format!("{} of term {}", left.last.index, left.last.term)),
-        ("Committed", format!("{} at least", left.committed)),
-        ("Snapshot", left.snapshot.to_string()),
-        ("Members", left.members.iter().map(member).collect::<Vec<_>>().join(", ")),
+        ("Node", format!("{} (id {}) in {}", node.name, node.node_id, node.data_dir)),
+        ("Cluster", format!("{}, epoch {}", node.cluster_id, node.epoch)),
+        ("Last entry", format!("{} of term {}", node.last.index, node.last.term)),
+        ("Committed", format!("{} at least", node.committed)),
+        ("Snapshot", node.snapshot.to_string()),
+        ("Members", node.members.iter().map(describe_member).collect::<Vec<_>>().join(", ")),
     ];
-    fields.extend(left.damage.iter().map(|damage| ("Damaged", damage.clone())));
-    fields.extend(left.left_behind.iter().map(|why| ("Excluded", why.clone())));
+    fields.extend(node.damage.iter().map(|damage| ("Damaged", damage.clone())));
+    fields.extend(node.left_behind.iter().map(|why| ("Excluded", why.clone())));
     output::format_fields(&fields)
 }

@@ -26,6 +26,7 @@ pub(crate) struct RejoinArgs {
     node: LocalNodeArgs,
 }
 
+/// Stops the node if it runs, sets its data aside, and starts it so that it joins with the token.
 pub(super) async fn run(rejoin: RejoinArgs, context: &Context) -> anyhow::Result<Exit> {
     let RejoinArgs { token, token_file, allow_lost_writes, service, node } = rejoin;
     node.check_readable()?;

@@ -47,18 +47,20 @@ pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
     }
 }
 
+/// Objects if this node and the other running voters form a majority, so that no take-over is needed.
 fn working_majority_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
-    let others = member_names_where(survey, is_running_voter)?;
+    let running_names = member_names_where(survey, is_running_voter)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
-    let votes_here = here.members.iter().any(|member| member.id == here.node_id && member.voter);
-    let available = survey.members.iter().filter(|member| is_running_voter(member)).count() + usize::from(votes_here);
+    let is_voter_here = here.members.iter().any(|member| member.id == here.node_id && member.voter);
+    let running_elsewhere = survey.members.iter().filter(|member| is_running_voter(member)).count();
+    let available = running_elsewhere + usize::from(is_voter_here);
     if available < majority(voters) {
         return None;
     }
-    let handshake_advice = survey.members.iter().find_map(handshake_advice).unwrap_or_default();
+    let advice = survey.members.iter().find_map(handshake_advice).unwrap_or_default();
     Some(format!(
-        "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
-         this host run, and no write is lost{handshake_advice}"
+        "{available} of {voters} voters are available, and a take-over would stop {running_names} for good: let the node \
+         of this host run, and no write is lost{advice}"
     ))
 }
 
@@ -213,6 +215,7 @@ fn concurrent_take_over_risk(second_survey: &PreRecoverySurvey) -> Option<String
     ))
 }
 
+/// Objects if the member could not be asked although its host may be up.
 fn stopped_member_risk(member: &SurveyedMember) -> Option<String> {
     let is_host_down = matches!(member.reply, SurveyReply::Unreachable(_));
     if is_host_down {

@@ -99,8 +99,8 @@ pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Resu
     complete_recovery(work, &run.node, halted, context).await
 }
 
-/// Checks the space for the copy of the data, in a dry run and before the node is stopped. For a node that is stopped already, the copy is
-/// tried instead: on some file systems it takes no space.
+/// Fails if the survey found too little space for the copy of the data. This check is for a dry run and for a node that still runs. A
+/// stopped node tries the copy instead, because it takes no space on some file systems.
 fn check_space(survey: &PreRecoverySurvey) -> anyhow::Result<()> {
     if survey.missing_bytes == 0 {
         return Ok(());
@@ -186,6 +186,7 @@ impl RecoverRunArgs {
             here.members.iter().filter(|member| has_answered(&survey, &member.name)).cloned().collect();
         let again = self.node.survey_members(&answered)?;
         self.risks.check_still_reachable(&again)?;
+        // The new replies replace those of the members that had answered.
         survey.members.retain(|member| last_position(member).is_none());
         survey.members.extend(again.members);
         Ok(survey)

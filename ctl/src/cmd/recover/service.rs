@@ -51,7 +51,8 @@ pub(super) async fn check_recovery_needed(context: &Context, advice: &str) -> an
 }
 
 impl ServiceControlArgs {
-    /// Stops the node if it runs.
+    /// Stops the node if it runs, and returns the handle that starts it again. If the stop command fails, runs the start command and
+    /// returns an error.
     pub(super) fn halt(&self, is_running: bool, output: Output) -> anyhow::Result<StoppedService<'_>> {
         let halted = StoppedService {
             start_command: &self.start_with,

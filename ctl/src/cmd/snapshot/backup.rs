@@ -131,10 +131,12 @@ impl BackupArgs {
         Ok(History::of_node(&precondition::require_working_cluster(context).await?))
     }
 
-    /// Returns whether the destination of the services is no directory. A lack of permissions concerns only this user.
+    /// Returns whether this backup goes to the destination of the scheduled backups, and `dir` is missing or not a directory. A denied
+    /// permission does not count, because it concerns only this user.
     fn is_configured_directory_missing(&self, dir: &Path) -> bool {
         let configured = BackupLocation::scheduled_destination(&BackupConf::read());
-        if !configured.is_some_and(|configured| configured.is_same(&self.destination())) {
+        let is_configured_destination = configured.is_some_and(|configured| configured.is_same(&self.destination()));
+        if !is_configured_destination {
             return false;
         }
         match dir.metadata() {

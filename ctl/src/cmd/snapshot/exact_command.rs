@@ -21,15 +21,17 @@ impl ExactCommand {
         Self::without_moment(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
     }
 
+    /// Drops the `MOMENT_OPTIONS` with their values, as `--at X` or `--at=X`. All words after `--` are kept.
     fn without_moment(mut words: impl Iterator<Item = String>) -> Self {
         let mut kept = Vec::new();
         while let Some(word) = words.next() {
+            let is_option_with_value = word.split_once('=').is_some_and(|(name, _)| MOMENT_OPTIONS.contains(&name));
             if word == "--" {
                 kept.push(word);
                 kept.extend(words.by_ref());
             } else if MOMENT_OPTIONS.contains(&word.as_str()) {
-                words.next();
-            } else if !word.split_once('=').is_some_and(|(name, _)| MOMENT_OPTIONS.contains(&name)) {
+                let _value = words.next();
+            } else if !is_option_with_value {
                 kept.push(word);
             }
         }

@@ -241,11 +241,12 @@ async fn check_same_cluster(cluster_id: &str, context: &Context) -> anyhow::Resu
 
 /// Writes these keys into the cluster. `left_out` explains why others are not among them.
 async fn restore_keys(found: &ValuesByKey, left_out: &str, context: &Context) -> anyhow::Result<Exit> {
-    let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
+    let to_write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
         Ok(writes::KeyWrite { key: key.clone(), value_and_flags: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
-    for batch in writes::split_into_batches(found.iter().map(write), writes::BATCH_WRITES_MAX) {
-        writes::send(batch?, false, context).await?;
+    let is_atomic = false;
+    for batch in writes::split_into_batches(found.iter().map(to_write), writes::BATCH_WRITES_MAX) {
+        writes::send(batch?, is_atomic, context).await?;
     }
     let names: Vec<String> = found.keys().map(|key| display_key(key)).collect();
     context

@@ -50,7 +50,9 @@ pub(crate) struct PruneArgs {
 }
 
 impl PruneArgs {
-    /// Returns the cluster whose files are pruned. `own` is that of the answering node, if one answers.
+    /// Returns the cluster whose files are pruned. `own` is that of the answering node, if one answers. A scheduled run always takes `own`.
+    /// Any other run takes `--of-cluster`, else the only cluster with archives, else `own`, and fails if that cluster has no archive. It
+    /// returns `None` if there is neither an archive nor `--of-cluster`.
     async fn choose_cluster(&self, own: Option<&str>, context: &Context) -> anyhow::Result<Option<String>> {
         if self.scheduled {
             return Ok(own.map(str::to_owned));

@@ -43,6 +43,7 @@ fn parse_kind(word: String) -> Result<BackupOperation, String> {
 
 pub(super) async fn run(report: &ReportArgs, context: &Context) -> anyhow::Result<Exit> {
     match report.service_result.as_deref() {
+        // Without a result, the option is `--resolved`.
         None => {
             clear_failure(report.job, context).await?;
             if report.job == BackupOperation::Log {
@@ -65,7 +66,7 @@ async fn report_unit_failure(kind: BackupOperation, result: &str, context: &Cont
     if status.leader.is_none() || cluster_status(context).await?.failures.iter().any(is_known) {
         return Ok(());
     }
-    // The environment, because systemd may give no credentials to the command that ends a unit.
+    // This includes the environment, because systemd may give no credentials to the command that ends a unit.
     let mistake = settings::find_mistakes(&BackupConf::read()).into_iter().next();
     let hint = mistake.map_or_else(|| "its journal has the reason".to_owned(), |text| format!("backup.conf: {text}"));
     let cause = format!("the service has ended with the result {result}; {hint}");

@@ -143,7 +143,7 @@ async fn restore_all(readable: &ArchiveFile, safety: RestoreOptions, context: &C
         confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
     let restored = replace_state(readable, safety, context).await?;
-    // Without --yes, the summary has preceded the question.
+    // Without --yes, the summary was printed before the question, so only the outcome follows.
     let describe = if safety.yes { RestoredArchive::describe } else { RestoredArchive::describe_outcome };
     context.output.print_result(&restored, || describe(&restored, readable.name()))
 }

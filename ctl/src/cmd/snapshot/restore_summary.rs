@@ -100,15 +100,17 @@ fn describe_acl_change(done: &RestoreResponse) -> Option<String> {
             "This cluster keeps its own policies and tokens. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
-    let revived = revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}"));
+    let warning = revoked_tokens_warning(done.tokens, &done.archive.created);
     let Some(mode) = done.access_control else {
-        let revived = revived?;
-        return Some(format!("Access control was restored earlier: all tokens of the archive are valid here{revived}"));
+        // Access control is unchanged, so there is something to report only if tokens became valid again.
+        return warning.map(|warning| {
+            format!("Access control was restored earlier: all tokens of the archive are valid here\n{warning}")
+        });
     };
     let was = if done.dry_run { "would be" } else { "was" };
     let mode = mode.as_str();
-    let revived = revived.unwrap_or_default();
-    Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))
+    let warning_line = warning.map(|warning| format!("\n{warning}")).unwrap_or_default();
+    Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{warning_line}"))
 }
 
 /// Warns that tokens which were revoked after the backup are valid again. Returns `None` if the archive has no tokens.

@@ -139,7 +139,7 @@ fn suggest_confirmed(dry_run: ExactCommand, context: &Context) {
 }
 
 impl RollbackArgs {
-    /// Checks all preconditions, and returns the id of the cluster if it is the named one.
+    /// Checks the options, the files and the cluster, and returns the id of the cluster. Fails if `--cluster` names another one.
     async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
         if self.archive.is_none() && self.point_in_time.options() != PointInTime::default() {
             return Err(usage_error(format!("name the backup destination, for example {}", self.from)));
@@ -279,8 +279,13 @@ impl RollbackArgs {
         if let Some(dir) = self.from.path() {
             precondition::require_free_space(dir, self.room, "--from")?;
         }
-        let mut save =
-            SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.runner());
+        let must_report_to_cluster = false;
+        let mut save = SaveOptions::for_destination(
+            self.from.clone(),
+            self.recipients.options(),
+            must_report_to_cluster,
+            self.konsuld.runner(),
+        );
         save.occasion = SaveOccasion::BeforeRollback;
         let saved = save::save_archive(&save, settings::check, context)
             .await

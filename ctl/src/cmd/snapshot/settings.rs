@@ -54,10 +54,11 @@ fn options_parse_error(command: &str, options: Vec<String>) -> Option<String> {
     ));
     let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
     let text = error.to_string();
-    let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-    // The cluster shows this text, and a stray word may be a key.
-    let is_stray = error.kind() != ErrorKind::ValueValidation && !first.contains("'--");
-    Some(if is_stray { "it has a word that belongs to no option" } else { first }.to_owned())
+    let first_line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    // A stray word is not quoted, because it may be a secret key, and the cluster shows this text.
+    let is_about_option = error.kind() == ErrorKind::ValueValidation || first_line.contains("'--");
+    let reason = if is_about_option { first_line } else { "it has a word that belongs to no option" };
+    Some(reason.to_owned())
 }
 
 /// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.

@@ -31,7 +31,8 @@ pub(super) async fn fetch_members(nodes: &NodeQueryRunner) -> anyhow::Result<Vec
     response.json().with_context(|| format!("the members are not known: {}", response.one_line_text()))
 }
 
-/// Checks that each node can be reached, and that its binary is known.
+/// Checks that the upgrade can address each node. With packages over ssh, the two versions must differ, and each host must have one of
+/// them. In all other cases, each node needs an HTTP address of its own.
 pub(super) async fn require_reachable(
     all: &[&Node],
     change: &InstallMethod,
@@ -58,18 +59,19 @@ async fn require_known_package(node: &Node, new: &str, old: &str, hosts: &SshRun
     let Node { name, host, .. } = node;
     hosts.check_login(host, Some(name)).await?;
     let query = ["dpkg-query", "--show", "--showformat=${Version}", "konsul"];
-    let text = ssh_runner::run_for_output(hosts.root_command(host, &query)).await?;
-    if !text.status.success() {
+    let result = ssh_runner::run_for_output(hosts.root_command(host, &query)).await?;
+    if !result.status.success() {
         return Err(precondition_error(format!(
             "{name} ({host}) does not have the package konsul; use --upgrade and --rollback"
         )));
     }
-    let runs = String::from_utf8_lossy(&text.stdout).trim().to_owned();
-    if runs == old || runs == new {
+    let installed = String::from_utf8_lossy(&result.stdout).trim().to_owned();
+    if installed == old || installed == new {
         return Ok(());
     }
     Err(precondition_error(format!(
-        "{name} has konsul {runs}, but the package for a rollback is {old}: use the one of {runs} with --old-package"
+        "{name} has konsul {installed}, but the package for a rollback is {old}: use the one of {installed} with \
+         --old-package"
     )))
 }
 

@@ -138,9 +138,9 @@ pub(super) async fn package_version(file: &Path) -> anyhow::Result<String> {
     precondition::require_program("dpkg-deb", "dpkg", "reads the packages")?;
     let mut command = Command::new("dpkg-deb");
     command.arg("--field").arg(file).arg("Version");
-    let text = ssh_runner::run_for_output(command).await?;
-    if !text.status.success() {
+    let result = ssh_runner::run_for_output(command).await?;
+    if !result.status.success() {
         return Err(precondition_error(format!("{} is not a readable package", file.display())));
     }
-    Ok(String::from_utf8_lossy(&text.stdout).trim().to_owned())
+    Ok(String::from_utf8_lossy(&result.stdout).trim().to_owned())
 }

@@ -233,10 +233,10 @@ impl<'a> RollingUpgrade<'a> {
         self.report_step("done", node, "runs the new version and is healthy")
     }
 
-    /// Transfers leadership to another node if this one is the leader.
+    /// Transfers leadership if this node is the leader. Tries each other node in turn, and aborts if none takes over.
     async fn hand_over_leadership(&self, node: &Node) -> anyhow::Result<()> {
         let mut others = self.ordered_nodes.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
-        // A transfer that has timed out may still succeed, or end in an election.
+        // The role is checked before each try, because a transfer that has timed out may still succeed, or end in an election.
         while self.is_leader(node).await? {
             let Some(other) = others.next() else {
                 return Err(self.abort_error(format!("{} did not transfer leadership; it was not changed", node.name)));

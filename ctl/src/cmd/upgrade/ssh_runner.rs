@@ -107,7 +107,7 @@ impl SshRunner {
         )))
     }
 
-    /// Returns the messages of ssh if a command fails on the host.
+    /// Tests the login by running `true` as root on the host. Returns the messages of ssh if that fails.
     async fn login_error(&self, host: &str) -> anyhow::Result<Option<String>> {
         // Not a pipe, which an ssh process that stays connected would keep open.
         let messages = tempfile::NamedTempFile::new_in(&self.control_socket_dir).context("create a temporary file")?;
@@ -121,6 +121,7 @@ impl SshRunner {
 }
 
 impl Drop for SshRunner {
+    /// Closes the ssh connections that are still open.
     fn drop(&mut self) {
         let Ok(sockets) = fs::read_dir(self.control_socket_dir.path()) else { return };
         for socket in sockets.flatten() {

@@ -23,7 +23,8 @@ pub(super) struct PrefixFiles {
     pub(super) lock_paths: BTreeSet<PathBuf>,
 }
 
-/// Returns one file for each key, or an error that names the first key that cannot be one. Such a lock is left out instead.
+/// Returns one file for each key, or an error that names the first key that cannot become a file. A lock key causes no error: it is left
+/// out if its name is invalid or collides with another file.
 pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<PrefixFiles> {
     let (locks, others): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|entry| is_lock_key(entry.name(), entry.flags));

@@ -143,13 +143,15 @@ impl<'c> FileUpdater<'c> {
         Ok(())
     }
 
-    /// Waits for a change that needs the command. Meanwhile it writes the files of locks, which the application may need to work again.
+    /// Waits until the keys change in a way that needs an update. A change of locks alone is written here and does not end the wait,
+    /// because the application may need those files to work again.
     pub(super) async fn changed(&mut self, feed: &mut ChangeFeed<'_>) -> anyhow::Result<()> {
         loop {
             feed.changed().await?;
             let body = feed.read_with_retry().await?.swap_remove(0);
             let Ok(files) = self.files(&body) else { return Ok(()) };
-            if !self.has_settings(&files) {
+            let have_settings_changed = !self.has_settings(&files);
+            if have_settings_changed {
                 return Ok(());
             }
             // Only locks have changed. If they cannot be written, the next update reports that.
@@ -159,15 +161,19 @@ impl<'c> FileUpdater<'c> {
         }
     }
 
+    /// Writes the files of this state, and runs the command if it is due. With `--one-at-a-time`, the command runs only under the rollout
+    /// lock.
     pub(super) async fn update(
         &mut self,
         body: OptionalBody,
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
+        // The lock is moved out and put back below, because the calls in between borrow `self` mutably.
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
         let outcome = match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
+            // At most the files of lock keys have changed, which needs neither the command nor the rollout lock.
             Ok(files) if !self.is_command_due && self.has_settings(&files) => match self.write(files) {
                 Ok(()) => Ok(Outcome::Handled),
                 Err(why) => Ok(Outcome::Refused(why)),
@@ -183,7 +189,8 @@ impl<'c> FileUpdater<'c> {
         self.is_command_due && held.working_before > 0
     }
 
-    /// Takes the lock, and reads the keys. They may have changed while this host waited, also back to what it has.
+    /// Takes the lock, and reads the keys again, because they may have changed while this host waited. If the read fails, it waits until
+    /// the keys can be read, and starts over.
     async fn take_and_read(
         &mut self,
         lock: &RolloutLock<'_>,
@@ -194,7 +201,7 @@ impl<'c> FileUpdater<'c> {
             if let Ok(mut bodies) = feed.read().await {
                 return Ok((held, bodies.swap_remove(0)));
             }
-            // Keys of another datacenter can be unavailable for long, and the lock would block this one's reboots meanwhile.
+            // Keys of another datacenter can be unavailable for a long time, and the lock would block local reboots meanwhile.
             if !self.may_have_broken_instance(held) {
                 lock.release(held).await?;
             }
@@ -218,16 +225,16 @@ impl<'c> FileUpdater<'c> {
         let needs_recovery = self.is_command_due || has_changed;
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
         let finish = self.finish_under_lock(outcome, needs_recovery, lock, held, feed);
-        let Some(outcome) = handler.unless_stopped(finish).await else { return Ok(Outcome::Stopped) };
-        let outcome = outcome?;
-        if matches!(outcome, Outcome::Superseded) {
+        let Some(finished) = handler.unless_stopped(finish).await else { return Ok(Outcome::Stopped) };
+        let final_outcome = finished?;
+        if matches!(final_outcome, Outcome::Superseded) {
             self.is_command_due = true;
         }
-        Ok(outcome)
+        Ok(final_outcome)
     }
 
-    /// Releases the lock after an update, unless the instance may be broken. `needs_recovery`: the command was due, so the
-    /// instance has to work again first.
+    /// Releases the lock after an update. With `needs_recovery`, a successful update first waits until the instance works again. The lock
+    /// stays held if another change arrives during that wait, if the watch stops, or if a failed update may have broken the instance.
     async fn finish_under_lock(
         &mut self,
         outcome: Outcome,
@@ -244,6 +251,7 @@ impl<'c> FileUpdater<'c> {
             },
             Outcome::Stopped => return Ok(outcome),
             Outcome::Failed(_) | Outcome::Refused(_) if self.may_have_broken_instance(held) => return Ok(outcome),
+            // The lock is released at once.
             Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
         }
         lock.release(held).await?;

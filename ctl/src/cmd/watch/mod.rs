@@ -164,8 +164,9 @@ fn encode_single_entry(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
     encode_whole_body(Some(serde_json::to_vec(&decode_entries(&body)?.first()).context("encode the entry")?))
 }
 
-/// Reads the state at the start. If that fails, the watch usually ends: an option is probably wrong, and systemd restarts a service anyway.
-/// It waits instead if the host can work without it, because a failing check of its unit would stop all reboots for the whole outage.
+/// Reads the state at the start. A failure usually ends the watch, because an option is probably wrong and systemd restarts a service
+/// anyway. During an outage, it retries instead if the host can work with the last state. A failed unit would stop all reboots for the
+/// whole outage.
 async fn read_first(
     feed: &mut ChangeFeed<'_>,
     updater: Option<&mut FileUpdater<'_>>,
@@ -195,23 +196,27 @@ async fn watches_linked_datacenter(context: &Context) -> bool {
 }
 
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (path, encode, runs) = watch.target.query_and_handler();
+    let (path, encode, handler_args) = watch.target.query_and_handler();
     let updater = match &watch.target {
         WatchTarget::Prefix { prefix, files, .. } => Box::pin(FileUpdater::open(prefix, files, context)).await?,
         _ => None,
     };
-    if updater.is_none() && runs.command.is_empty() {
+    if updater.is_none() && handler_args.command.is_empty() {
         return Err(usage_error("the command is missing; write it after --, as in `konsulctl watch key app/a -- cat`"));
     }
     let line = std::env::var(command_line::VARIABLE).unwrap_or_default();
-    let in_shell = command_line::shell_command(&line, &runs.command);
-    if in_shell.is_some() {
+    let shell_command = command_line::shell_command(&line, &handler_args.command);
+    if shell_command.is_some() {
         context.output.note("COMMAND has shell syntax, so /bin/sh runs it");
     }
-    let handler = Handler { command: in_shell.as_ref().unwrap_or(&runs.command), encode, stop: StopSignals::listen()? };
+    let handler = Handler {
+        command: shell_command.as_ref().unwrap_or(&handler_args.command),
+        encode,
+        stop: StopSignals::listen()?,
+    };
     let feed = ChangeFeed::new(vec![path], context);
-    let feed = if runs.partial { feed } else { feed.require_unfiltered() };
-    follow(feed, updater, handler, runs, context).await
+    let feed = if handler_args.partial { feed } else { feed.require_unfiltered() };
+    follow(feed, updater, handler, handler_args, context).await
 }
 
 /// Gives each state to the files or to the command, until the watch is asked to end. A state that has failed is retried with a growing

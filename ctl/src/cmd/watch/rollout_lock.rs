@@ -48,9 +48,9 @@ impl Wait {
     }
 }
 
-/// Returns why a host that does not run the application waits. It cannot test a change, and its present files are what the service falls
-/// back on if the change breaks the active instance. So it follows that instance, which takes the lock at once if it lacks the change.
-/// `unhindered_for`: how long nothing has kept the active instance from doing so.
+/// Returns why a standby host lets the active instance apply a change first, or `None` if this host need not wait. A standby cannot test a
+/// change, and the service falls back on its files if the change breaks the active instance. `unhindered_for` is how long the active
+/// instance has been free to take the lock. After `PRECEDENCE_TIME`, it is assumed to have the change.
 fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered_for: Duration) -> Option<Wait> {
     let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|it| it.node.node.eq_ignore_ascii_case(host));
     // Each check is judged by itself, so that a maintenance does not hide that an instance is passive.
@@ -140,18 +140,19 @@ impl<'c> RolloutLock<'c> {
         Ok(stored.is_some_and(|(record, _)| record.host == self.host))
     }
 
-    /// Waits for the lock. `has_files`: an application that registers itself cannot do that before it has its first files.
+    /// Waits for the lock, and reports in the status of the unit why it waits. `has_files` is false before the first write, when an
+    /// application that registers itself cannot have an instance yet.
     pub(super) async fn take(&self, has_files: bool) -> anyhow::Result<HeldLock> {
         let was_held = self.is_held().await?;
         self.hindered_at.set(Instant::now());
-        let mut shown = String::new();
+        let mut shown_reason = String::new();
         let mut shown_at = Instant::now();
         loop {
             match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
                 Attempt::Taken(held) => return Ok(held),
-                Attempt::Blocked(wait) if wait.text != shown => {
+                Attempt::Blocked(wait) if wait.text != shown_reason => {
                     unit_status::report_waiting(&format!("the change waits: {}", wait.text), self.context);
-                    shown = wait.text;
+                    shown_reason = wait.text;
                     shown_at = Instant::now();
                 }
                 Attempt::Blocked(wait) if shown_at.elapsed() >= wait.normal_duration => {
@@ -209,6 +210,8 @@ impl<'c> RolloutLock<'c> {
         }
     }
 
+    /// Creates the key of the lock unless it exists, with the number of instances that must work here before the release. The caller reads
+    /// the key to find out which host has won.
     async fn request_lock(&self, instances: &[InstanceFacts<'_>], has_files: bool) -> anyhow::Result<()> {
         let RolloutLock { service, key, host, client, context, .. } = self;
         let own: Vec<_> = instances.iter().filter(|instance| instance.is_on(host)).collect();
@@ -216,7 +219,8 @@ impl<'c> RolloutLock<'c> {
             let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
             context.output.warn(&text);
         }
-        // The name is wrong, or all instances have deregistered and may need this change. It stays on this host until one works here.
+        // A service is missing if its name is wrong, or if all instances have deregistered and may need this change. Requiring one working
+        // instance keeps the change on this host until it works here.
         let is_service_missing = has_files && instances.is_empty();
         let working =
             if is_service_missing { 1 } else { to_u64(own.iter().filter(|instance| instance.state.works()).count()) };
@@ -262,8 +266,8 @@ impl<'c> RolloutLock<'c> {
         }
     }
 
-    /// Judges the instances of this host by the results since their restart, because a threshold or a TTL keeps the status from
-    /// before it for longer.
+    /// Returns the facts of this host's instances. An instance counts as failing if its check results since the restart are critical. The
+    /// status in the catalog is not enough, because a threshold or a TTL keeps the status from before the restart.
     async fn facts_since_restart<'i>(
         &self,
         own: &'i [Instance],

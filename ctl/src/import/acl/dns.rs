@@ -105,7 +105,8 @@ fn applies_in(datacenter: &str, policy_or_identity: &Value) -> bool {
     names.is_empty() || names.iter().any(|name| name == datacenter)
 }
 
-/// Returns these rules of a policy. One that cannot be parsed stays behind, and grants nothing.
+/// Returns the rules of a policy for nodes and services, with every level but `deny` reduced to `read`. A policy that cannot be parsed is
+/// not copied, so it yields no rules.
 fn dns_rules_of_policy(policy: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, rules) in hcl::parse(policy).unwrap_or_default() {

@@ -61,11 +61,13 @@ pub(super) async fn predict_decisions(
     let plan = plan::plan(inventory, &DestinationState { settings, ..DestinationState::default() }, now_ms());
     let items =
         plan::resolve_decisions(plan.items, async |object: &AclObject| Ok(rejection_reason(object, version))).await?;
-    let how = |AclObject { body, .. }| match inventory.templates.get(str_field(&body, "Name")) {
+    let describe_copy = |AclObject { body, .. }| match inventory.templates.get(str_field(&body, "Name")) {
         Some(template) => format!("in place of the template {}", str_field(&template.link, "TemplateName")),
         None => "unchanged".to_owned(),
     };
-    Ok(items.into_iter().map(|PlanItem { label, decision }| PlanItem { label, decision: decision.map(how) }).collect())
+    let described =
+        items.into_iter().map(|PlanItem { label, decision }| PlanItem { label, decision: decision.map(describe_copy) });
+    Ok(described.collect())
 }
 
 fn rejection_reason(object: &AclObject, version: ImporterVersion) -> Option<String> {

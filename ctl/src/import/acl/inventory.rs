@@ -83,6 +83,8 @@ impl ObjectCache {
         self.previous_pass = std::mem::take(&mut self.current_pass);
     }
 
+    /// Returns the object from the previous pass if its list entry is unchanged, or else awaits `read`. Keeps the object for the next pass
+    /// if that is safe.
     async fn get_or_read<E>(
         &mut self,
         listed: &Value,
@@ -93,8 +95,11 @@ impl ObjectCache {
             Some(unchanged) => unchanged,
             None => read.await?,
         };
-        // Without an index, a change would not show. A server that has just joined may reveal the secret later.
-        if listed["ModifyIndex"].as_u64() > Some(0) && object["SecretID"] != HIDDEN_SECRET {
+        // Without an index, a change would not show in the list entry.
+        let has_index = listed["ModifyIndex"].as_u64() > Some(0);
+        // A server that has just joined may reveal a hidden secret later.
+        let is_complete = object["SecretID"] != HIDDEN_SECRET;
+        if has_index && is_complete {
             self.current_pass.insert(entry, object.clone());
         }
         Ok(object)
@@ -117,13 +122,14 @@ impl AclSettings {
     async fn read(cluster: &Client) -> anyhow::Result<Self> {
         let datacenter = Datacenters::read(cluster).await?.local;
         let mode = cluster.send_allowing_status(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
-        if mode.status != StatusCode::NOT_FOUND {
+        let is_konsul = mode.status != StatusCode::NOT_FOUND;
+        if is_konsul {
             let ModeResponse { key_list: has_key_list_policy, .. } = mode.json().await?;
             return Ok(Self { datacenter, is_consul: false, allows_by_default: false, has_key_list_policy });
         }
         let agent: Value = cluster.get("/v1/agent/self").await?;
         let config = &agent["DebugConfig"];
-        // Newer versions have it in a group.
+        // Newer versions of Consul have the default policy in `ACLResolverSettings`.
         let holders = [config, &config["ACLResolverSettings"]];
         let allows_by_default = holders.iter().any(|holder| str_field(holder, "ACLDefaultPolicy") == "allow");
         Ok(Self {
@@ -216,7 +222,7 @@ impl AclInventory {
     }
 }
 
-/// Fails unless the token may read the secrets of the others.
+/// Fails unless the token of this client may read the secrets of all tokens.
 async fn require_secret_access(source: &Client) -> anyhow::Result<()> {
     let needed = json!([{ "Resource": "acl", "Access": "write" }]);
     let request = ApiRequest::post("/v1/internal/acl/authorize").json(&needed)?;
@@ -263,6 +269,7 @@ async fn read_tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result
     Ok(complete)
 }
 
+/// Lets Consul translate the rules of each legacy token. Returns, by accessor, the translated rules or the reason why Consul refused them.
 async fn translate_legacy_rules(
     tokens: &[Value],
     source: &Client,
@@ -276,7 +283,7 @@ async fn translate_legacy_rules(
     for token in tokens.iter().filter(is_legacy) {
         let request = ApiRequest::post("/v1/acl/rules/translate").bytes(str_field(token, "Rules").to_owned());
         let translation = match source.send_expecting_success(&request).await {
-            Ok(decision) => Ok(String::from_utf8(decision.bytes().await?)?),
+            Ok(response) => Ok(String::from_utf8(response.bytes().await?)?),
             Err(error) if error.is_unresponsive() => return Err(error.into()),
             Err(error) => Err(error.to_string()),
         };

@@ -7,22 +7,24 @@ use crate::format::hcl;
 const MESH_RULE_KINDS: [&str; 2] = ["identity", "identity_prefix"];
 const COMMENT_PREFIX: &str = "# Only in Consul: ";
 
-/// Turns these rules into comments. Returns `None` if there are none, or if they share a line with other rules.
+/// Turns the mesh rules of a policy into comments. Returns `None` if there are none, if the policy cannot be parsed, or if they share a
+/// line with other rules.
 pub(super) fn comment_out(rules: &str) -> Option<String> {
-    let mut is_inside = false;
+    let mut is_in_mesh_rule = false;
     let mut result = String::new();
     for line in rules.split_inclusive('\n') {
         if line.split_whitespace().next().is_some_and(|word| MESH_RULE_KINDS.contains(&word)) {
-            is_inside = true;
+            is_in_mesh_rule = true;
         }
-        if is_inside {
+        if is_in_mesh_rule {
             result.push_str(COMMENT_PREFIX);
         }
         result.push_str(line);
         if line.contains('}') {
-            is_inside = false;
+            is_in_mesh_rule = false;
         }
     }
+    // The loop works on whole lines, so the parser confirms that exactly the other kinds of rules remain.
     let mut other_kinds = rule_kinds(rules)?;
     other_kinds.retain(|kind| !MESH_RULE_KINDS.contains(&kind.as_str()));
     let keeps_other_rules = rule_kinds(&result)? == other_kinds;

@@ -101,21 +101,22 @@ impl AclMirror {
                 delete(surplus.kind, surplus.object, &consul.client).await?;
             }
         }
-        // The comparison with Consul's objects also finds those that an earlier pass has written.
+        // The fingerprints are not needed: the comparison with Consul has already left out what an earlier pass has written.
         self.written_fingerprints.clear();
         self.write(changes.writes, consul).await
     }
 
+    /// Writes the objects, except those that the previous pass has written in the same form. Returns what stays behind.
     async fn write(&mut self, items: Vec<PlanItem<AclObject>>, to: &Context) -> anyhow::Result<Vec<String>> {
-        let before = std::mem::take(&mut self.written_fingerprints);
-        let refusal = async |object: &AclObject| {
-            if before.contains(&fingerprint(object)) {
+        let previously_written = std::mem::take(&mut self.written_fingerprints);
+        let write_or_refusal = async |object: &AclObject| {
+            if previously_written.contains(&fingerprint(object)) {
                 return Ok(None);
             }
             transfer::write_or_rejection_reason(&create_or_replace_request(object, to).await?, &to.client).await
         };
         let mut report = OmissionReport::default();
-        for PlanItem { label, decision } in plan::resolve_decisions(items, refusal).await? {
+        for PlanItem { label, decision } in plan::resolve_decisions(items, write_or_refusal).await? {
             if let Some(written) = report.record_decision(&label, decision) {
                 self.written_fingerprints.insert(fingerprint(&written));
             }
@@ -132,12 +133,12 @@ fn fingerprint(object: &AclObject) -> String {
 }
 
 async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
-    let now: ModeResponse = konsul.get("/v1/acl/mode").await?;
-    if !now.bootstrapped {
-        // Otherwise any client could create the first token. Consul lacks this one, so it is deleted again.
+    let current: ModeResponse = konsul.get("/v1/acl/mode").await?;
+    if !current.bootstrapped {
+        // Creates the first token, so that no client can do so. The mirror deletes it again, because Consul lacks it.
         konsul.send_for_json::<Value>(&ApiRequest::put("/v1/acl/bootstrap?mode=on")).await?;
     }
-    if now.mode != Mode::On || now.key_list != key_list {
+    if current.mode != Mode::On || current.key_list != key_list {
         let wanted = ModeRequest { mode: Mode::On, administration: None, key_list: Some(key_list) };
         konsul.send_for_json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }

@@ -52,15 +52,16 @@ pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result
     apply_plan(plan::plan(&inventory, &destination, now_ms()), context).await
 }
 
+/// Writes the objects of the plan, and counts those that the cluster accepts.
 async fn apply_plan(plan: Plan, context: &Context) -> anyhow::Result<ImportSummary> {
     let mut done = ImportSummary {
         report: OmissionReport { notes: plan.notes, ..OmissionReport::default() },
         ..ImportSummary::default()
     };
-    let refusal = async |object: &AclObject| {
+    let write_or_refusal = async |object: &AclObject| {
         transfer::write_or_rejection_reason(&create_or_replace_request(object, context).await?, &context.client).await
     };
-    for PlanItem { label, decision } in plan::resolve_decisions(plan.items, refusal).await? {
+    for PlanItem { label, decision } in plan::resolve_decisions(plan.items, write_or_refusal).await? {
         match done.report.record_decision(&label, decision).map(|object| object.object_type) {
             Some(ObjectType::Policy) => done.policies += 1,
             Some(ObjectType::Role) => done.roles += 1,

@@ -163,7 +163,8 @@ impl Planner<'_> {
         self.plan.items.push(PlanItem { label, decision });
     }
 
-    /// Adds an object that comes along, and names those of its fields that this version does not know.
+    /// Adds an object to copy, and reports each of its unknown fields as not copied. If one of its grants has an unknown field, the whole
+    /// object stays behind.
     fn add_copy(&mut self, what: String, original: &Value, object: AclObject) {
         for (list, known) in GRANT_FIELDS {
             let mut unknown = array_field(original, list)
@@ -187,7 +188,7 @@ impl Planner<'_> {
         for (field_name, word) in [("Policies", "policy"), ("Roles", "role")] {
             for link in body.get_mut(field_name).and_then(Value::as_array_mut).into_iter().flatten() {
                 dependencies.push(format!("{word} {}", str_field(link, "Name")));
-                // The destination may have other ids, except for this policy, whose name an operator can change.
+                // Links go by name, because the destination may have other ids. The management policy has a fixed id, but can be renamed.
                 let key = if str_field(link, "ID") == MANAGEMENT_POLICY_ID { "ID" } else { "Name" };
                 *link = select_fields(link, &[key]);
             }
@@ -226,14 +227,14 @@ impl Planner<'_> {
         let there = &self.source.settings.datacenter;
         let here = &self.destination.settings.datacenter;
         // Only Konsul ignores the case.
-        let applied = name == there || (!self.source.settings.is_consul && name.eq_ignore_ascii_case(there));
-        if applied && name == here {
+        let names_source = name == there || (!self.source.settings.is_consul && name.eq_ignore_ascii_case(there));
+        if names_source && name == here {
             vec![here.clone()]
-        } else if applied {
+        } else if names_source {
             // Both, because the operator may still give this cluster the name of the source.
             vec![name.to_owned(), here.clone()]
         } else if name.eq_ignore_ascii_case(here) || name.eq_ignore_ascii_case(there) {
-            // Not removed, because an empty list means all datacenters.
+            // The rule did not apply in the source, but could here. The name is changed, not removed: an empty list means all datacenters.
             vec![format!("other-{name}")]
         } else {
             vec![name.to_owned()]
@@ -274,14 +275,17 @@ impl Planner<'_> {
         self.add_copy(what, token, object);
     }
 
-    /// Consul accepts an auth method only from a login. So a login that it does not have becomes a plain token with the same expiry.
+    /// Turns the token of a login into a plain token with the same expiry, if the destination is Consul and lacks that login. Consul
+    /// accepts an auth method only from a login. The plan reports this once for each method.
     fn convert_login_token(&mut self, token: &Value, body: &mut Value) {
         let method = str_field(token, "AuthMethod");
         let has_login = self
             .destination
             .token(str_field(token, "AccessorID"))
             .is_some_and(|existing| existing["AuthMethod"] == method);
-        if method.is_empty() || !self.destination.settings.is_consul || has_login {
+        let is_from_login = !method.is_empty();
+        let needs_conversion = is_from_login && self.destination.settings.is_consul && !has_login;
+        if !needs_conversion {
             return;
         }
         body["AuthMethod"] = "".into();
@@ -293,8 +297,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Keeps the policies that the destination has given to clients without a token. DNS depends on them, while in Consul it usually has
-    /// a token from the agent's configuration.
+    /// Adds to the copied anonymous token the policies that the destination has given to its own one, because Konsul's DNS depends on them.
+    /// In Consul, DNS usually has a token from the agent's configuration instead.
     fn keep_anonymous_policies(&mut self, anonymous: &mut Value) {
         let has_name = |objects: &[Value], name: &str| objects.iter().any(|object| str_field(object, "Name") == name);
         let mut links = array_field(anonymous, "Policies").to_vec();
@@ -447,15 +451,15 @@ fn policy_for_legacy_token(
 /// Returns the kind of a rule whose meaning the translation has changed.
 fn mistranslated_rule_kind(original: &str, translated: &str) -> Option<String> {
     let original = original.to_ascii_lowercase();
-    if let Some(ignored) =
-        NAMED_RULE_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind))
-    {
+    // A legacy token ignores the `_prefix` kinds.
+    let mut prefix_kinds = NAMED_RULE_KINDS.iter().map(|kind| format!("{kind}_prefix"));
+    if let Some(ignored) = prefix_kinds.find(|kind| original.contains(kind)) {
         return Some(ignored);
     }
-    // In the translation, each rule begins a line.
-    let starts =
+    // In the translation, each rule begins a line, and its kind is the first word.
+    let rule_lines =
         translated.lines().filter(|line| line.starts_with(|first: char| first.is_alphabetic() || first == '"'));
-    let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
+    let mut kinds = rule_lines.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
     kinds.find(|kind| !is_faithful_translation(kind)).map(str::to_owned)
 }
 

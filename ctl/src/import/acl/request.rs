@@ -27,7 +27,7 @@ pub(super) async fn create_or_replace_request(object: &AclObject, context: &Cont
     if let Some(namesake) = present.iter().find(|other| other["Name"].is_string() && other["Name"] == body["Name"]) {
         return ApiRequest::put(kind.path(namesake)).json(body);
     }
-    // An earlier import may have given the id to the same object under its former name. Consul ignores the parameter.
+    // The new object keeps its id unless that is taken, for example by an earlier import under a former name. Consul ignores `id`.
     let free_id = source_id.as_deref().filter(|id| present.iter().all(|other| other["ID"] != *id));
     ApiRequest::put(Path::new(kind.object_path).with_optional_param("id", free_id)).json(body)
 }

@@ -31,10 +31,11 @@ pub(super) fn objects_to_delete<'s>(source: &AclInventory, destination: &'s AclI
     let mut found = Vec::new();
     for (object_type, kind, wanted, present) in kinds {
         let key = |object: &Value| matching_key(object_type, object);
+        // The policies that stand for the rules of legacy tokens are wanted too, although the source does not list them.
         let legacy = source.legacy_rules_by_accessor.keys().map(|accessor| format!("policy legacy-{accessor}"));
-        let wanted: BTreeSet<String> = wanted.iter().map(key).chain(legacy).collect();
-        let others = present.iter().filter(|object| !is_built_in(object) && !wanted.contains(&key(object)));
-        found.extend(others.map(|object| ObjectToDelete { object_type, kind, object }));
+        let wanted_keys: BTreeSet<String> = wanted.iter().map(key).chain(legacy).collect();
+        let surplus = present.iter().filter(|object| !is_built_in(object) && !wanted_keys.contains(&key(object)));
+        found.extend(surplus.map(|object| ObjectToDelete { object_type, kind, object }));
     }
     found
 }

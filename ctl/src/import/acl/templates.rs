@@ -92,7 +92,8 @@ fn with_binding(rule: &Value, kind: &str, name: &str, variables: &Value) -> Valu
     without_empty_fields(&rule).unwrap_or_default()
 }
 
-/// Renders the templates of these tokens, roles and binding rules. The plan names the holders of one that Consul does not render.
+/// Lets Consul render the templates of these tokens, roles and binding rules. A template that Consul refuses is left out, and the plan then
+/// reports its holders.
 pub(super) async fn fetch_rendered(holders: &[&Value], source: &Client) -> anyhow::Result<TemplatesByPolicy> {
     let links = holders
         .iter()

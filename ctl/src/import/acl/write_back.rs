@@ -79,7 +79,8 @@ pub(super) async fn plan_write_back(
     Ok(changes)
 }
 
-/// Returns Consul as the destination of a plan. With these links, the anonymous token would keep a policy that is about to be deleted.
+/// Returns Consul as the destination of a plan, with its tokens' links to the deleted policies removed. With those links, the anonymous
+/// token would keep a policy that is about to be deleted.
 fn without_links_to_deleted_policies(consul: &AclInventory, deletions: &[ObjectToDelete<'_>]) -> DestinationState {
     let deleted_policies = deletions.iter().filter(|deletion| deletion.object_type == ObjectType::Policy);
     let deleted_names: Vec<&Value> = deleted_policies.map(|deletion| &deletion.object["Name"]).collect();
@@ -126,7 +127,8 @@ impl WriteBackPlanner<'_> {
         self.konsul.binding_rules.iter().flat_map(|rule| self.rules_in_consul(rule)).collect()
     }
 
-    /// Returns the binding rules that this one of Konsul stands for.
+    /// Returns the binding rules that a rule of Konsul stands for in Consul: its templated form if the import has replaced a template, or
+    /// else the rule itself.
     fn rules_in_consul(&self, rule: &Value) -> Vec<Value> {
         if rule["BindType"] == "policy" {
             return match self.template_of_policy(str_field(rule, "BindName")) {
@@ -228,6 +230,7 @@ fn is_same_object(object_type: ObjectType, one: &Value, other: &Value) -> bool {
     comparable_form(object_type, one) == comparable_form(object_type, other)
 }
 
+/// Normalizes an object, so that equal objects of Consul and Konsul compare equal. Links become sorted names, and empty fields are dropped.
 fn comparable_form(object_type: ObjectType, object: &Value) -> Option<Value> {
     let mut form = select_fields(object, object_type.copied_fields());
     for field_name in ["Policies", "Roles"] {
@@ -239,7 +242,7 @@ fn comparable_form(object_type: ObjectType, object: &Value) -> Option<Value> {
     for field_name in ["ServiceIdentities", "NodeIdentities"] {
         form[field_name] = array_field(object, field_name).iter().filter_map(without_empty_fields).collect();
     }
-    // Konsul omits the default.
+    // Only `global` counts, because Konsul omits the default locality.
     form["TokenLocality"] = (object["TokenLocality"] == "global").into();
     without_empty_fields(&form)
 }

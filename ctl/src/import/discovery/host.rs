@@ -89,8 +89,8 @@ impl CatalogHost {
         }
     }
 
-    /// Replaces the URLs whose passwords Konsul has masked by those that the destination has. Returns the ids of the checks for which it has
-    /// none. They lose their definition, because it would send the mask as the password.
+    /// Restores the passwords that Konsul has masked in the URLs of checks, from the same checks in the destination. A check without a
+    /// matching URL there loses its definition, because it would send the mask as the password. Returns the ids of those checks.
     pub(super) fn restore_passwords(&mut self, destination: Option<&Self>) -> Vec<String> {
         let url_of = |check: &Value| str_field(&check["Definition"], "HTTP").to_owned();
         let mut lost = Vec::new();

@@ -28,7 +28,7 @@ pub(super) struct CatalogInventory {
 impl CatalogInventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
         let nodes = host::read_nodes(source).await?;
-        // Older versions of Consul do not report that a response is incomplete, so the service that every cluster has must be in it.
+        // Older versions of Consul do not report a filtered response. Every cluster has the servers' service, so its absence reveals one.
         let services: Map<String, Value> = host::get_unfiltered(Path::new("/v1/catalog/services"), source).await?;
         if nodes.is_empty() || !services.contains_key(SERVER_SERVICE_NAME) {
             bail!("it does not list its own servers, so the token lacks permissions there; nothing was changed");

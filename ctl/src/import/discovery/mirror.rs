@@ -92,6 +92,7 @@ pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Clie
     Ok(report.left)
 }
 
+/// Returns the address, services and checks of a host as texts to compare, by their labels. Tags that clients may override are left out.
 fn compared_properties(host: &CatalogHost) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::from([("the address".to_owned(), str_field(&host.node, "Address").to_owned())]);
     for service in &host.services {
@@ -201,9 +202,10 @@ impl CatalogMirror {
         if is_member { Some(source_system) } else { None }
     }
 
+    /// Deletes the prepared queries of `to` that have no counterpart in `from`, and then copies each query of `from`.
     async fn copy_queries(&self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
-        // Consul keeps the queries that could not come along.
+        // Queries that could not be copied to Konsul are ignored, so that Consul keeps them.
         existing
             .retain(|query| str_field(query, "Session").is_empty() && dry_run::query_rejection_reason(query).is_none());
         let wanted: Vec<Value> = from.list("/v1/query").await?;
@@ -224,8 +226,9 @@ impl CatalogMirror {
         let has_same_name = known["Name"] == query["Name"];
         match self.target {
             TargetSystem::Konsul => has_same_name && has_same_id,
+            // A query whose id is still wanted matches only by that id, even if it was renamed.
             TargetSystem::Consul if wanted.iter().any(|other| other["ID"] == known["ID"]) => has_same_id,
-            // Consul chooses the id of a new query itself.
+            // Consul chooses the id of a new query itself, so the name decides if no existing query has the wanted id.
             TargetSystem::Consul => has_same_name && existing.iter().all(|other| other["ID"] != query["ID"]),
         }
     }

@@ -229,6 +229,8 @@ impl<'c> Importer<'c> {
         Ok(notes)
     }
 
+    /// Registers a host with its services and checks. `is_known`: an earlier import has created the host here. Such a host is skipped if it
+    /// is unchanged since the last write. If not, its surplus services and checks are deregistered first.
     async fn write_host(&mut self, host: CatalogHost, is_known: bool) -> anyhow::Result<()> {
         let name = host.name();
         if is_known && self.written_hosts.get(name) == Some(&host) {

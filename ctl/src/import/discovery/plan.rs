@@ -114,6 +114,7 @@ fn is_same_service(one: &Value, other: &Value) -> bool {
     one["Service"] == other["Service"] && (one["ID"] == other["ID"] || one["Port"] == other["Port"])
 }
 
+/// Decides whether to copy a host under `name`. The copy omits mesh services, and services that a host of the same name has here.
 fn plan_host(host: &CatalogHost, name: &str, here: &DestinationState) -> ImportDecision<DiscoveryObject> {
     let namesake = here.same_name_hosts.get(&host.name().to_ascii_lowercase());
     let is_registered_here = |service: &Value| {
@@ -121,13 +122,13 @@ fn plan_host(host: &CatalogHost, name: &str, here: &DestinationState) -> ImportD
     };
     let mut copy = host.clone();
     copy.retain_services(|service| !is_mesh_service(service) && !is_registered_here(service));
-    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK_ID) {
-        // An external host has no such check, and may be registered only for its name in DNS.
-        if namesake.is_some() {
-            return ImportDecision::NotNeeded("it is registered here with all of its services".to_owned());
-        } else if !copy.checks.is_empty() {
-            return ImportDecision::NotNeeded("it is a server or an agent without services".to_owned());
-        }
+    let is_bare = copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK_ID);
+    if is_bare && namesake.is_some() {
+        return ImportDecision::NotNeeded("it is registered here with all of its services".to_owned());
+    }
+    // A bare host without the liveness check is external. It is copied, because it may be registered only for its name in DNS.
+    if is_bare && !copy.checks.is_empty() {
+        return ImportDecision::NotNeeded("it is a server or an agent without services".to_owned());
     }
     copy.node["Node"] = name.into();
     if here.is_consul {

@@ -47,6 +47,8 @@ fn should_write(what: &str, is_same: bool, unknown: &[String], report: &mut Omis
     !is_same && unknown.is_empty()
 }
 
+/// Returns whether a row is written to Consul: it is new, or it differs from `before` in `fields` or in the keys of its metadata. A changed
+/// row is reported instead if the write would lose a field that Konsul does not know.
 fn should_write_row(
     what: &str,
     fields: &str,

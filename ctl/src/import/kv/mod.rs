@@ -122,7 +122,8 @@ impl<R: Read> EntryReader<R> {
         }
     }
 
-    /// Reads a part of the file. Returns `false` at its end.
+    /// Passes the next part of the file to the object reader. At the end of the file, it passes the rest of the decoder's output. Only the
+    /// calls after that return `false`.
     fn read_chunk(&mut self) -> anyhow::Result<bool> {
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         let n = self.source.read(&mut self.chunk).context("read the entries")?;

@@ -50,9 +50,10 @@ pub(crate) async fn may_filter_lists_silently(cluster: &Client) -> anyhow::Resul
     }
     match cluster.get::<Value>("/v1/acl/token/self").await {
         Ok(token) => {
-            let manages =
+            let has_only_management_policy =
                 matches!(array_field(&token, "Policies"), [only] if str_field(only, "ID") == MANAGEMENT_POLICY_ID);
-            Ok(!manages || !array_field(&token, "Roles").is_empty())
+            let sees_everything = has_only_management_policy && array_field(&token, "Roles").is_empty();
+            Ok(!sees_everything)
         }
         // Access control is off.
         Err(error) if error.status() == Some(401) => Ok(false),

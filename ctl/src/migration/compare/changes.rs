@@ -97,13 +97,15 @@ impl<'s> PostCopyChangeDetector<'s> {
             || self.has_service_changed(str_field(&query["Service"], "Service")).await?)
     }
 
-    /// An agent cannot read policies. After a change of its default token's, the operator has to repeat the switch.
+    /// Returns whether the caller's token has changed since the copy. On an agent it returns false, because an agent cannot read policies.
+    /// If those of its default token change, the operator has to repeat the switch.
     async fn has_token_changed(&mut self, caller: &ImitatedClient) -> anyhow::Result<bool> {
         let scope = self.scope;
         if !scope.is_server {
             return Ok(false);
         }
         let Some(accessor) = &caller.accessor else { return Ok(false) };
+        // The lists are read once, at the first use.
         let [consul, konsul] = match &mut self.acl_lists {
             Some(lists) => lists,
             unread => unread.insert([
@@ -115,7 +117,8 @@ impl<'s> PostCopyChangeDetector<'s> {
     }
 }
 
-/// Returns whether Konsul has run a check with a new result before Consul. The step before has named the checks that disagreed then.
+/// Returns whether a check has different statuses in the two systems. That means that Konsul has seen a new result first, because the
+/// previous step has already reported the checks that disagreed at that time.
 fn has_health_changed(in_consul: &[Value], in_konsul: &[Value]) -> bool {
     fn status_by_check(instances: &[Value]) -> BTreeMap<[&str; 2], &str> {
         let checks = instances.iter().flat_map(|instance| array_field(instance, "Checks"));
@@ -123,8 +126,10 @@ fn has_health_changed(in_consul: &[Value], in_konsul: &[Value]) -> bool {
             .map(|check| ([str_field(check, "Node"), str_field(check, "CheckID")], str_field(check, "Status")))
             .collect()
     }
-    let known = status_by_check(in_consul);
-    status_by_check(in_konsul).iter().any(|(check, status)| known.get(check).is_some_and(|known| known != status))
+    let consul_statuses = status_by_check(in_consul);
+    status_by_check(in_konsul)
+        .iter()
+        .any(|(check, status)| consul_statuses.get(check).is_some_and(|other| other != status))
 }
 
 #[cfg(test)]

@@ -150,6 +150,8 @@ impl Comparison<'_> {
         Some(Mismatch { request, kind, differences })
     }
 
+    /// Repeats the mismatched requests after each retry delay. `findings` keeps only the mismatches that persist and that no change since
+    /// the copy explains. The explained ones are counted.
     async fn recheck_mismatches(&mut self, findings: &mut Vec<Mismatch<'_>>) {
         for delay_ms in RETRY_DELAYS_MS {
             if findings.is_empty() {
@@ -164,16 +166,19 @@ impl Comparison<'_> {
             for finding in &mut again {
                 finding.retain_unexplained(&mut changes).await;
             }
-            self.explained_mismatch_count += again.extract_if(.., |finding| finding.differences.is_empty()).count();
+            let mismatch_count = again.len();
+            again.retain(|finding| !finding.differences.is_empty());
+            self.explained_mismatch_count += mismatch_count - again.len();
             *findings = again;
         }
     }
 }
 
 impl Mismatch<'_> {
+    /// Drops the differences that a change since the copy explains. It keeps at most one more than a line shows, which is enough to say
+    /// that there are more.
     async fn retain_unexplained(&mut self, changes: &mut PostCopyChangeDetector<'_>) {
         for difference in std::mem::take(&mut self.differences) {
-            // One more than a line shows is enough to say that there are more.
             if self.differences.len() > DIFFERENCES_PER_LINE_MAX {
                 break;
             }

@@ -126,13 +126,14 @@ impl ObjectNames {
         if is_template && let Some(service) = self.services.first() {
             name.push_str(service);
         }
-        // The id of a query without a name is a secret.
+        // A query without a name is left out, because its id is a secret.
         if !name.is_empty() {
             self.queries.insert(name);
         }
     }
 
-    /// Takes one key from each of the topmost prefixes.
+    /// Lists up to `prefixes_max` prefixes breadth first, with `self.prefixes` as the queue, and takes the first key of each. Names that
+    /// clients of Consul would normalize are skipped.
     async fn find_keys(&mut self, consul: &Client, prefixes_max: usize) -> anyhow::Result<()> {
         for position in 0..prefixes_max {
             let Some(prefix) = self.prefixes.get(position).cloned() else { break };

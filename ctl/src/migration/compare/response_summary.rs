@@ -48,7 +48,8 @@ impl Difference {
     }
 }
 
-/// Two missing responses count as a difference, because they are no evidence.
+/// Returns the differences of the first level that has any: the status, then the items, then the sensitive content. Two missing responses
+/// count as a difference, because they do not show that the systems agree.
 pub(super) fn differences(consul: &ResponseSummary, konsul: &ResponseSummary) -> Vec<Difference> {
     if consul.status != konsul.status || consul.status.is_none() {
         let statuses = [consul, konsul].map(|summary| summary.status.as_deref().unwrap_or(NO_RESPONSE_LABEL));

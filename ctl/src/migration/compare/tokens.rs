@@ -55,10 +55,11 @@ impl Permission {
         named.chain(Self::read_and_write("acl", "")).chain(Self::read_and_write("operator", ""))
     }
 
-    /// Returns those on each name in a policy, and on a longer name, which distinguishes a rule for a prefix.
+    /// Returns the permissions to check for a policy: read and write on each name in its rules, and on a longer name. The longer name
+    /// distinguishes a rule for a prefix from an exact one.
     pub(super) fn from_rules(rules: &str) -> Vec<Self> {
         let mut all = Vec::new();
-        // The copy names a policy that cannot be parsed.
+        // A policy that cannot be parsed is skipped, because the copy reports it.
         for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
             let kind = kind.to_lowercase();
             let Some(resource) =

@@ -94,6 +94,7 @@ pub(crate) fn tls_setting<'d>(documents: &'d [ConfigSource], name: &str) -> Opti
     TLS_SETTING_PREFIXES.iter().find_map(|prefix| effective_setting(documents, &format!("{prefix}{name}")))
 }
 
+/// Returns all values of a setting with a dotted, lower-case name such as `ports.http`. Fields match in any case.
 fn nested_values<'m>(fields: &'m Fields, name: &str) -> Vec<&'m Value> {
     let mut found = Vec::new();
     for (field, value) in fields {

@@ -209,6 +209,7 @@ impl ConvertedWatch {
         let sends_requests = field_text(watch, "handler_type") == Some("http");
         let curl_config = if sends_requests { Some(curl_config(watch)?) } else { None };
         let handler = if sends_requests {
+            // The path of the file with `curl_config` is appended later, as the value of `--config`.
             vec![CURL_PATH, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
         } else if let Some(words) = find_field(watch, "args").map(Value::string_list)
             && !words.is_empty()
@@ -251,6 +252,7 @@ fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
     Ok(arguments)
 }
 
+/// Returns the text of a curl configuration file that sends the request of an HTTP handler, or the reason why there is none.
 fn curl_config(watch: &Fields) -> Result<String, String> {
     if !Path::new(CURL_PATH).exists() {
         return Err(format!("its requests need {CURL_PATH}, which is not installed"));

@@ -95,7 +95,8 @@ impl InitialStatusBuilder<'_> {
         self.config.checks.push(Value::Object(repeated));
     }
 
-    /// Adds a check of the data directory, unless it may begin as critical.
+    /// Adds a check of the data directory with its status in Konsul. A critical check is skipped, because Consul starts it as critical
+    /// anyway. A check with unknown fields cannot be added, so it may lose its status.
     fn add_stored_check(&mut self, id: &str, row: &StoredCheck) -> anyhow::Result<()> {
         let status = self.status_by_check_id.get(id).copied();
         if status == Some(STATUS_CRITICAL) {

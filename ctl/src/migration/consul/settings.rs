@@ -397,12 +397,15 @@ fn is_overridden(name: &str, value: &Value, all: &[ConfigSource]) -> bool {
     value.as_str().is_some() && setting_values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value))
 }
 
-/// Judges a setting that has no row: by its fields if it is a block with known ones, and otherwise as unknown.
+/// Judges a setting that has no entry in `SETTING_RULES`. A block that has rules for its fields is judged field by field. Any other setting
+/// is unknown.
 fn field_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
     let below = format!("{name}.");
     let is_block = SETTING_RULES.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
     let fields: Vec<_> = value.objects().into_iter().flatten().collect();
-    if !is_block || (fields.is_empty() && !is_empty_or_disabled(value)) {
+    let has_form_of_block = !fields.is_empty() || is_empty_or_disabled(value);
+    let is_known = is_block && has_form_of_block;
+    if !is_known {
         vec![MigrationImpact::Lost(Kind::UnknownSettings).into_finding(name, "Konsul does not know this setting")]
     } else if fields.is_empty() {
         vec![MigrationImpact::NotNeeded.into_finding(name, "it is empty")]

@@ -9,10 +9,11 @@ use crate::{
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Returns the DNS token of each host. It reads the secrets of the reported tokens from Consul, and checks the hosts' proofs against them.
 pub(crate) async fn dns_tokens(reports: &ReportsByHost, consul: &Client) -> anyhow::Result<DnsTokenByHost> {
     let mut secrets = BTreeMap::new();
     let named: BTreeSet<&str> = reports.values().filter_map(|report| report.dns_token.as_deref()).collect();
-    // Consul fails for a malformed accessor, with which one host could stop the copy.
+    // Only listed tokens are read. Consul fails for a malformed accessor, so one host could otherwise stop the copy.
     let existing: Vec<Value> = if named.is_empty() { Vec::new() } else { consul.get("/v1/acl/tokens").await? };
     for accessor in
         existing.iter().map(|token| str_field(token, "AccessorID")).filter(|accessor| named.contains(accessor))

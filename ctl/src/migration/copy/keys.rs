@@ -267,6 +267,7 @@ fn txn_batches(ops: &[TxnOp]) -> Vec<&[TxnOp]> {
 
 async fn write_batch(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
     let is_written = match batch {
+        // A value that is too large for a transaction is written with a plain request.
         [TxnOp { kv }] if kv.value.len() > TXN_BYTES_MAX => {
             let path = Path::kv(&kv.key).with_param("flags", &kv.flags);
             consul.send_for_json(&ApiRequest::put(path).bytes(kv.value.clone())).await?
@@ -326,18 +327,15 @@ fn depends_on_check(session: &Session) -> bool {
     session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
 }
 
-/// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
-/// The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay, because Consul
-/// also ends the sessions of a host that it removes.
+/// Locks these keys in Consul. Consul cannot create a session with a given id, so a placeholder session holds the locks of each session
+/// that it lacks. The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay,
+/// because Consul also ends the sessions of a host that it removes.
 pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let known = read_sessions(consul).await?;
     run_concurrently(read_sessions(konsul).await?.into_values(), async |session| {
         let keys: Vec<&KvEntry> = held.iter().filter(|entry| entry.session.as_ref() == Some(&session.id)).collect();
-        let id = if keys.is_empty() || known.contains_key(&session.id) {
-            session.id
-        } else {
-            create_placeholder_session(&session, consul).await?
-        };
+        let needs_placeholder = !keys.is_empty() && !known.contains_key(&session.id);
+        let id = if needs_placeholder { create_placeholder_session(&session, consul).await? } else { session.id };
         run_concurrently(keys, async |entry| lock_key(entry, &id, consul).await).await
     })
     .await

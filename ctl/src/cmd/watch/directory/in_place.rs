@@ -24,6 +24,8 @@ const LIST_NAME: &str = "files";
 /// A new file system already has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
+/// Opens or creates the store inside `path`, whose last part is `name`. Refuses a path that was written in the other layout, and a
+/// directory that has content but no store.
 pub(super) fn open_store(path: &Path, name: &OsStr) -> anyhow::Result<Store> {
     let open = |path: &Path| DirHandle::create_path(path).with_context(|| format!("open {}", path.display()));
     if versions::linked_version(&open(parent_dir(path))?, name).is_some() {

@@ -62,13 +62,14 @@ impl KeyDirectory {
         let removals = JoinSet::new();
         let directory =
             KeyDirectory { path, name, layout, access, store, written: None, is_unfinished: false, removals };
+        // This only checks that the written files can be listed.
         directory.tree().with_context(|| format!("read {}", directory.path.display()))?;
         directory.clean_up();
         Ok(directory)
     }
 
     /// Returns the files that the path leads to, if any were written. Opens the directory again if it was removed or replaced.
-    fn current(&mut self) -> anyhow::Result<Option<FileTree>> {
+    fn reopen_and_list(&mut self) -> anyhow::Result<Option<FileTree>> {
         let base = match self.layout {
             Layout::Versions => parent_dir(&self.path),
             Layout::InPlace => &self.path,
@@ -88,7 +89,7 @@ impl KeyDirectory {
     }
 
     pub(super) fn exists(&mut self) -> bool {
-        matches!(self.current(), Ok(Some(_)))
+        matches!(self.reopen_and_list(), Ok(Some(_)))
     }
 
     /// Returns whether these files were written last. A later edit does not count, because an application that rewrites one of its files
@@ -108,12 +109,14 @@ impl KeyDirectory {
         if !self.exists() || self.is_unfinished {
             return false;
         }
-        let counts = |path: &&PathBuf| !is_ignored(path);
+        let is_compared = |path: &&PathBuf| !is_ignored(path);
         if let Some(written) = &self.written {
-            return written.iter().filter(|(path, _)| counts(path)).eq(files.iter().filter(|(path, _)| counts(path)));
+            let wanted = files.iter().filter(|(path, _)| is_compared(path));
+            return written.iter().filter(|(path, _)| is_compared(path)).eq(wanted);
         }
+        // The last written files are unknown, so the comparison reads the disk.
         let Ok(Some(tree)) = self.tree() else { return false };
-        let has_same_names = tree.paths.iter().filter(counts).eq(files.keys().filter(counts));
+        let has_same_names = tree.paths.iter().filter(is_compared).eq(files.keys().filter(is_compared));
         has_same_names && Change::new(Some(&tree), files, self.access).outdated.into_iter().all(&is_ignored)
     }
 
@@ -124,7 +127,7 @@ impl KeyDirectory {
 
     /// Replaces the files, including those that were edited. A name that is taken or a full disk leaves the directory as it was.
     pub(super) fn write(&mut self, files: Files) -> anyhow::Result<()> {
-        let before = self.current()?;
+        let before = self.reopen_and_list()?;
         self.written = None;
         let applied = self.apply(before.as_ref(), &files);
         self.store.clear_pending();
@@ -136,7 +139,7 @@ impl KeyDirectory {
 
     fn apply(&mut self, before: Option<&FileTree>, files: &Files) -> anyhow::Result<()> {
         let change = Change::new(before, files, self.access);
-        // One rename is atomic in both layouts.
+        // If the names stay the same and only one file changes, one rename replaces it. That is atomic in both layouts.
         if let Some(tree) = before
             && tree.lists(files)
             && let Some((path, content)) = change.only_file()

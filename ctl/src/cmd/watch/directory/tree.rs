@@ -79,7 +79,8 @@ impl FileTree {
         Ok(found)
     }
 
-    /// Removes the written files that are not among `kept`, and their directories if those are empty. It continues after an error.
+    /// Removes the written files that are not among `kept`, and then their directories if those are empty. It continues after an error, and
+    /// returns the first one of a file.
     pub(super) fn remove_except(&self, kept: &Files) -> io::Result<()> {
         let mut result = Ok(());
         for (directory, name) in self.paths.iter().filter(|path| !kept.contains_key(*path)).map(|path| split(path)) {
@@ -91,6 +92,7 @@ impl FileTree {
         let needed = directories_of(kept.keys());
         for path in directories_of(&self.paths).into_iter().rev().filter(|path| !needed.contains(path)) {
             let (directory, name) = split(path);
+            // This fails for a directory that has other entries, which then stays.
             drop(self.dir.open_dir(directory).and_then(|dir| dir.remove_dir(name)));
         }
         result

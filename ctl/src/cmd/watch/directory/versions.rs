@@ -139,10 +139,12 @@ fn link_old_file(before: &FileTree, path: &Path, to: &DirHandle) -> bool {
     linkat(old_dir, name, to, name, AtFlags::empty()).is_ok()
 }
 
+/// Points `link` to this version by renaming a new symbolic link over it.
 fn switch_link(store: &Store, link: &OsStr, version: &OsStr) -> anyhow::Result<()> {
     let pending = Store::pending_name(0);
     // Relative, so that it also works in a container that has the parent directory.
     symlinkat(Path::new(&store.name).join(version), &store.dir, &pending)?;
+    // A rename cannot replace a directory with a link, so an empty directory of that name is removed first.
     if store.base.open_dir(link).is_ok() {
         match store.base.remove_dir(link) {
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
