@@ -23,7 +23,8 @@ const THREAD_NICE_VALUE: i32 = 10;
 
 /// Returns deflate blocks that end at the boundary of a byte and refer to no earlier data, and the checksum of the input.
 pub(crate) fn compress_piece(plain: &[u8]) -> (Vec<u8>, Crc) {
-    // One call, with room for the longest code of each byte. `DeflateEncoder::flush` silently does not flush while output is pending.
+    // The buffer has space for the longest code of each byte, so that one call compresses and flushes everything. `DeflateEncoder` is not
+    // used, because its `flush` silently does not flush while output is pending.
     let mut blocks = Vec::with_capacity(2 * plain.len() + 1024);
     let mut deflate = Compress::new(Compression::fast(), false);
     deflate.compress_vec(plain, &mut blocks, FlushCompress::Sync).expect("any input can be compressed");

@@ -47,6 +47,7 @@ impl UnconfirmedCommit {
         }
     }
 
+    /// Proposes to abort the restore. If the abort is refused, the restore has ended already, and the state or the log shows how.
     async fn try_settle(self, consensus: &Consensus) -> Result<CommitOutcome, String> {
         // Whichever of the commit and the abort comes first in the log makes the other one fail.
         match consensus.propose(&Restore::Abort { id: self.id }).await {
@@ -55,10 +56,12 @@ impl UnconfirmedCommit {
             Err(error) => return Err(chain(&error)),
         }
         let permit = consensus.permit(Consistency::Strong).await.map_err(|error| chain(&error))?;
-        let switch = consensus.view(&permit).map_err(|error| chain(&error))?.last_key_switch();
-        match switch.filter(|(_, index)| *index > self.confirmed_index) {
+        let last_switch = consensus.view(&permit).map_err(|error| chain(&error))?.last_key_switch();
+        let switch_since_confirmed = last_switch.filter(|(_, index)| *index > self.confirmed_index);
+        match switch_since_confirmed {
             Some((id, index)) if id == self.id => Ok(CommitOutcome::Committed(index)),
             None if !self.may_copy => Ok(CommitOutcome::Discarded),
+            // The state cannot show the commit: a later restore has replaced its record, or a copy has left none.
             Some(_) | None => {
                 let consensus = consensus.clone();
                 tokio::task::spawn_blocking(move || self.search_log(&consensus)).await.map_err(|error| chain(&error))
@@ -66,7 +69,8 @@ impl UnconfirmedCommit {
         }
     }
 
-    /// Finds the entry that has ended the restore.
+    /// Searches the log after `confirmed_index` for the entry that has ended this restore: its commit, its abort, or the beginning of
+    /// another restore.
     fn search_log(self, consensus: &Consensus) -> CommitOutcome {
         let mut after = self.confirmed_index.get();
         while let Ok(Some(entries)) = applied_entries_after(consensus, after, READ_BYTES_MAX)

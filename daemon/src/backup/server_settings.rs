@@ -77,6 +77,7 @@ impl ServerSettings {
         if destination.is_configured() && !self.is_extra_copy { Some(destination) } else { None }
     }
 
+    /// Applies a report. Settings that it omits stay unchanged.
     fn merge(&mut self, settings: &BackupSettings) {
         if let Some(destination) = &settings.destination {
             self.destination = Some(StoredDestination::of(destination));
@@ -144,16 +145,17 @@ pub fn former_member_destination(
     Ok(former.rev().find_map(ServerSettings::configured_destination))
 }
 
-/// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters
-/// with the settings of the package never outvote a configured one. In a tie, the oldest voter decides.
+/// Returns the backup destination of the cluster, and a voter that has it. The safest destination wins, so voters with the default settings
+/// never outvote a configured one. Among equally safe destinations, the one with the most voters wins, and then that of the oldest voter.
 pub fn cluster_destination(servers: &[MemberBackupSettings]) -> Option<(&BackupDestination, &MemberBackupSettings)> {
     let voters = servers.iter().filter(|server| server.voter && !server.settings.own_copy);
     let candidates: Vec<_> =
         voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
-    // Of several maxima, the last one is returned.
+    // Reversed, because `max_by_key` returns the last of several maxima, and the oldest voter comes first.
     candidates.iter().copied().rev().max_by_key(|(destination, _)| {
         let voter_count = candidates.iter().filter(|(other, _)| other == destination).count();
-        (destination.is_configured(), destination.is_bucket(), !destination.encryption.is_empty(), voter_count)
+        let safety = (destination.is_configured(), destination.is_bucket(), !destination.encryption.is_empty());
+        (safety, voter_count)
     })
 }
 

@@ -61,22 +61,21 @@ enum ReportScope {
 
 impl ReportScope {
     fn classify(reported: &BackupReport, status: &BackupStatus) -> Self {
-        let (at, cluster) = match (&reported.destination, &status.destination) {
-            (Some(at), Some(cluster)) => (at, cluster),
+        let (used, cluster) = match (&reported.destination, &status.destination) {
+            (Some(used), Some(cluster)) => (used, cluster),
+            // Without two destinations to compare, the report alone decides.
             _ if reported.on_shelf => return Self::ClusterDestination,
             _ => return Self::CountsForAgeOnly,
         };
-        if reported.on_shelf && at.location == cluster.location {
+        if reported.on_shelf && used.location == cluster.location {
             return Self::ClusterDestination;
         }
+        let is_in_cluster_destination = Path::new(&used.location).starts_with(&cluster.location);
         // The machine with the private key may test a copy of the newest archive.
-        let is_from_there = Path::new(&at.location).starts_with(&cluster.location)
-            || status.on_shelf.as_ref().is_some_and(|newest| newest.index == reported.index);
-        if !cluster.is_configured() || (reported.kind == BackupOperation::Verified && is_from_there) {
-            Self::CountsForAgeOnly
-        } else {
-            Self::ExtraCopy
-        }
+        let is_newest_archive = status.on_shelf.as_ref().is_some_and(|newest| newest.index == reported.index);
+        let has_tested_cluster_archive =
+            reported.kind == BackupOperation::Verified && (is_in_cluster_destination || is_newest_archive);
+        if has_tested_cluster_archive || !cluster.is_configured() { Self::CountsForAgeOnly } else { Self::ExtraCopy }
     }
 }
 
@@ -146,6 +145,7 @@ pub async fn record_success(
     Ok(None)
 }
 
+/// Converts a run. `source` adds the node and the destination, unless it describes another run.
 fn to_api(run: BackupRun, source: Option<BackupRunDetails>) -> CompletedBackup {
     let source = source.filter(|source| source.run == run);
     CompletedBackup {

@@ -24,7 +24,8 @@ pub(super) struct NewBoot {
 }
 
 impl NewBoot {
-    /// Returns `None` if the files have the signs of the present boot. `id_path`: the file for the boot id.
+    /// Compares the two signs of the present boot, its id and its mark, with the stored ones. Returns `None` if no sign that can be read
+    /// differs. `id_path`: the file that stores the boot id; the file for the mark is beside it.
     pub(super) fn detect(id_path: PathBuf, boot_mark: &Path) -> Option<NewBoot> {
         let mark_path = id_path.with_file_name("boot-mark");
         let id = read_or_warn(Path::new(BOOT_ID_PATH), fs::read(BOOT_ID_PATH));

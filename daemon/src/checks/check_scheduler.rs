@@ -121,11 +121,11 @@ impl CheckScheduler {
         self.tasks.wait().await;
     }
 
+    /// Reads the changed rows, or all rows of this host, and then responds to the caller.
     async fn handle_refresh(&mut self, RefreshRequest { changed_rows, done }: RefreshRequest) {
         // After a reboot, the first read has to find all checks.
-        if let Some(changed_rows) = changed_rows
-            && self.pre_reboot_check_ids.is_some()
-        {
+        let may_read_part = self.pre_reboot_check_ids.is_some();
+        if may_read_part && let Some(changed_rows) = changed_rows {
             if let Err(error) = self.sync_changed_rows(&changed_rows).await {
                 tracing::debug!(%error, "the checks of a service could not be read; the node tries again");
             }
@@ -145,14 +145,14 @@ impl CheckScheduler {
     /// Reads the catalog and acts on it. Returns the time until the next read.
     async fn poll(&mut self) -> Duration {
         let outcome = self.reconcile().await;
-        let new_error = outcome.as_ref().err().map(ToString::to_string);
-        if let Some(error) = &new_error
-            && new_error != self.last_error
+        let current_error = outcome.as_ref().err().map(ToString::to_string);
+        if let Some(error) = &current_error
+            && current_error != self.last_error
         {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
-        self.last_error = new_error;
-        // Decided first, so that one more read follows the last reset, and removes the mark of the shutdown.
+        self.last_error = current_error;
+        // Decided before the boot id is stored, so that one more read follows soon. That read removes the mark of the shutdown.
         let pause_max = if self.unrecorded_boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL };
         self.store_boot_id_if_ready().await;
         outcome.unwrap_or(RETRY_DELAY).min(pause_max)

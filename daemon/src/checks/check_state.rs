@@ -224,6 +224,8 @@ impl CheckState {
     }
 
     /// Records the result of a probe. Returns when the catalog has its status.
+    /// A new output alone is usually written later. If a probe fails with a new output, that write is brought forward: it waits at most as
+    /// long as the output has been changing. So a new cause appears at once, but an output that differs each time causes few writes.
     pub(super) async fn report_probe(
         &self,
         host_catalog: &HostCatalog,
@@ -232,7 +234,7 @@ impl CheckState {
         let is_new_cause = result.status == CheckStatus::Critical && result != self.newest_result();
         self.report_result(host_catalog, result).await?;
         let mut stored = self.stored_result.lock().await;
-        // A crash remains the cause, as in `changes_unit_state`.
+        // A crash in the catalog remains the cause, as in `changes_unit_state`.
         if !is_new_cause || UnitState::of(&stored.result.output) == Some(UnitState::Crashed) {
             stored.changing_since = None;
             return Ok(());

@@ -17,7 +17,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of concurrent deregistrations, which share entries in the log of the cluster.
 const CONCURRENT_WRITES: usize = 32;
 
-/// Runs until this future is dropped.
+/// Searches for overdue checks at intervals while the cluster has a leader, and deregisters their services in batches. A failed batch ends
+/// the round. Runs until this future is dropped.
 pub(super) async fn run(host_checks: &HostChecks) {
     let mut period = LeaderPeriod::beginning(Instant::now());
     loop {
@@ -56,7 +57,7 @@ fn overdue_check_ids(host_checks: &HostChecks, period: LeaderPeriod) -> Vec<Stri
     states.iter().filter(|(_, state)| state.overdue_service(period).is_some()).map(|(id, _)| id.clone()).collect()
 }
 
-/// Decides again, because the check may have passed or been registered since the search.
+/// Deregisters the service of this check if it is still overdue. The check may have passed or been registered again since the search.
 async fn deregister_if_overdue(
     host_checks: &HostChecks,
     check_id: &str,

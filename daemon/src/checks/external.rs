@@ -64,6 +64,7 @@ pub(crate) fn external_job(definition: &str) -> Result<Job, String> {
     if !fields.contains_key("HTTP") && !fields.contains_key("TCP") {
         return Err("the servers run only HTTP and TCP checks of other hosts".to_owned());
     }
+    // The parser requires a name, but only the job is used.
     fields.insert("Name".to_owned(), "external".into());
     let text = Value::Object(fields).to_string();
     let job = CheckDefinition::parse(text.as_bytes()).map_err(|error| error.client_message())?.job;
@@ -98,6 +99,7 @@ impl ExternalChecks {
                 running.by_place.insert(key, check);
             }
         }
+        // The checks that are left in `previous` stop when it is dropped.
         Ok(())
     }
 

@@ -19,7 +19,8 @@ struct RemovedIds {
 }
 
 impl LocalRemovals {
-    /// Called before the write, so that its effect never looks like that of another client.
+    /// Records which definitions of files this write removes: the checks that a registration replaces, or the check or service that is
+    /// deregistered. Called before the write, so that its effect never looks like that of another client.
     pub(super) fn record(&self, write: &CatalogWrite<'_>, definitions: &Definitions) {
         let mut removed = lock(&self.0);
         if let CatalogWrite::Register(registration) = write

@@ -409,13 +409,15 @@ impl HostChecks {
         self.restart_checks(running.as_slice(), std::slice::from_ref(definition)).await
     }
 
-    /// Treats a registration as a new start of its application. The checks that were `running` probe at once and count their critical time
-    /// again, and those without a result since a reboot get their initial status. This follows the write, which has the former statuses.
+    /// Treats a registration as a new start of its application. Of the registered `checks`, those without a result since a reboot get their
+    /// initial status. The checks that were already `running` probe at once, and count their critical time again.
+    /// Called after the registration is written, because that write carries the former statuses.
     async fn restart_checks(&self, running: &[Arc<CheckState>], checks: &[CheckDefinition]) -> Result<(), ChecksError> {
         for check in checks {
             let Some(status) = check.status else { continue };
             let Some(state) = self.check_state(&lowercase_id(&check.id)) else { continue };
-            if state.newest_result().output != OUTPUT_AFTER_REBOOT {
+            let has_result_since_reboot = state.newest_result().output != OUTPUT_AFTER_REBOOT;
+            if has_result_since_reboot {
                 continue;
             }
             if let Probe::Ttl(_) = check.job.probe {
@@ -534,7 +536,8 @@ impl HostChecks {
         Ok(to_u64(rows.services()?.len()))
     }
 
-    /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.
+    /// Starts maintenance with this `reason`, or ends it if that is `None`. If it is already in that state, nothing changes, and the first
+    /// reason is kept.
     async fn set_maintenance(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
         let part = RowSelection::check(id);
         let is_on = !self.wait_until_host_registered(&part).await?.checks()?.is_empty();

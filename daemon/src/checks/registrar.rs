@@ -132,7 +132,8 @@ impl DefinitionRegistrar {
         of_files.map(|(key, refusal)| format!("the cluster refuses the {key}: {}", refusal.why))
     }
 
-    /// Reports the mistakes and the refusals in the catalog, where operators see them without the log of this host.
+    /// Reports the mistakes and the refusals as a check in the catalog, where operators see them without the log of this host. Returns the
+    /// number of writes: 0 or 1.
     async fn publish_definition_errors(
         &mut self,
         mistakes: &[DefinitionError],
@@ -186,9 +187,10 @@ impl DefinitionRegistrar {
         Ok(writes)
     }
 
-    /// Records the create index that a service has in the catalog; `None`: it is not there. Returns whether its definition needs no new
-    /// comparison.
+    /// Records the create index that a service has in the catalog; `None`: it is not there. Returns true if its definition needs no new
+    /// comparison with the catalog: the row is still the one that was compared or written, or this host has removed it itself.
     fn record_service_create_index(&mut self, id: &str, create_index: Option<u64>) -> bool {
+        // A service without an entry has not been compared yet.
         let Some(recorded) = self.create_index_by_service.get_mut(id) else { return false };
         if create_index.is_none() {
             *recorded = Some(DEREGISTERED_CREATE_INDEX);
@@ -256,7 +258,7 @@ impl DefinitionRegistrar {
     }
 
     /// Registers the checks that another client has removed. They begin as critical whatever their initial status is, because they may
-    /// have been removed for failing.
+    /// have been removed for failing. Returns the number of restored checks.
     async fn restore_lost_checks(
         &mut self,
         definitions: &Definitions,
@@ -278,6 +280,8 @@ impl DefinitionRegistrar {
         Ok(writes)
     }
 
+    /// Returns whether a check is missing from the catalog and may be registered now. It may not if its service is missing too, if this
+    /// host has removed it itself, or if it or its service was refused a short time ago.
     fn should_restore(&self, check: &CheckDefinition, rows: &CatalogRows<'_>) -> bool {
         let id = lowercase_id(&check.id);
         if rows.checks.0.contains_key(&id) {
@@ -291,12 +295,13 @@ impl DefinitionRegistrar {
             && self.is_attempt_due(&format!("service {service_id}"))
     }
 
-    /// Returns whether the catalog now has the definition. A refused one is tried again later, because each attempt is an entry in
-    /// the log of the cluster.
+    /// Records a refusal, or forgets an earlier one. Returns whether the catalog now has the definition. A refused definition is tried
+    /// again only after a pause, because each attempt is an entry in the log of the cluster.
     fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
         let Outcome::Refused(why) = outcome else {
-            // The report of the last refusal is removed like a deleted definition.
-            if self.refusal_by_definition.remove(&what).is_some() {
+            let was_refused = self.refusal_by_definition.remove(&what).is_some();
+            if was_refused {
+                // `remove_undefined` has to run again: it removes the check that reports refusals once none is left.
                 self.has_removed_undefined = false;
             }
             return true;
@@ -308,6 +313,8 @@ impl DefinitionRegistrar {
         false
     }
 
+    /// Registers a service with its checks, unless the catalog has equal rows. With `enable_tag_override`, the tags in the catalog stay.
+    /// Also forgets that this host has removed any of these checks.
     async fn write_service(
         &self,
         definition: &ServiceDefinition,

@@ -60,9 +60,8 @@ pub(super) struct CheckRunner {
 impl ProbeResources {
     pub(super) fn new(host_catalog: HostCatalog, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let socket_permits = (descriptors / FD_LIMIT_TO_SOCKETS_RATIO).clamp(1, SOCKETS_MAX);
-        let socket_permits =
-            Arc::new(Semaphore::new(usize::try_from(socket_permits).unwrap_or(CONCURRENT_SCRIPTS_MAX)));
+        let socket_count = (descriptors / FD_LIMIT_TO_SOCKETS_RATIO).clamp(1, SOCKETS_MAX);
+        let socket_permits = Arc::new(Semaphore::new(usize::try_from(socket_count).unwrap_or(CONCURRENT_SCRIPTS_MAX)));
         ProbeResources {
             host_catalog,
             metrics,
@@ -91,7 +90,7 @@ fn log_failure(reported: Result<(), CatalogError>) {
     }
 }
 
-/// Reports a fixed result, for a check that is not run.
+/// Reports a fixed result for a check that is not run, and reports it again whenever a client has written another one.
 pub(super) fn report_constant_result(
     host_catalog: HostCatalog,
     state: Arc<CheckState>,
@@ -222,7 +221,8 @@ async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str)
     let mut known_at: Option<Instant> = None;
     loop {
         let Err(error) = follow_until_disconnect(resources, state, unit, &mut known_at).await;
-        if known_at.is_none_or(|known_at| known_at.elapsed() >= EXHAUSTION_GRACE_PERIOD) {
+        let is_status_outdated = known_at.is_none_or(|known_at| known_at.elapsed() >= EXHAUSTION_GRACE_PERIOD);
+        if is_status_outdated {
             let output = format!("{unit}: systemd cannot be queried: {error}");
             resources.report(state, CheckResult::critical(output)).await;
         }

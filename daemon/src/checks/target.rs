@@ -28,9 +28,12 @@ impl Address {
         Address::of(host, port)
     }
 
+    /// Validates a host and a port. The port is a number or the name of a service. The host loses the brackets of an IPv6 address, and an
+    /// international name is converted to ASCII.
     fn of(host: &str, port: &str) -> Result<Address, String> {
-        let is_number = port.starts_with(|c: char| c.is_ascii_digit() || c == '+');
-        if is_number && !port.parse::<u16>().is_ok_and(|port| port > 0) {
+        let looks_like_number = port.starts_with(|c: char| c.is_ascii_digit() || c == '+');
+        let is_valid_number = port.parse::<u16>().is_ok_and(|port| port > 0);
+        if looks_like_number && !is_valid_number {
             return Err(format!("{port:?} is not a port; use 1 to 65535"));
         }
         if port.contains(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '+' | '_' | '.')) {
@@ -145,10 +148,11 @@ impl Url {
         }
         let location = location.split('#').next().unwrap_or_default();
         let own_path = self.path.split('?').next().unwrap_or_default();
+        let own_dir = own_path.rsplit_once('/').map_or("", |(dir, _)| dir);
         let path = match location.as_bytes().first() {
             Some(b'/') => location.to_owned(),
             Some(b'?') | None => format!("{own_path}{location}"),
-            Some(_) => format!("{}/{location}", own_path.rsplit_once('/').map_or("", |(dir, _)| dir)),
+            Some(_) => format!("{own_dir}/{location}"),
         };
         Ok(Url { path: percent_encode_path(&remove_dot_segments(&path)), credentials: None, ..self.clone() })
     }
@@ -179,22 +183,20 @@ fn percent_encode_path(path: &str) -> String {
 /// Removes the segments `.` and `..` from a path.
 fn remove_dot_segments(path: &str) -> String {
     let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
-    let mut parts: Vec<&str> = Vec::new();
-    let last = path.split('/').count().saturating_sub(1);
-    for (at, part) in path.split('/').enumerate() {
-        match part {
-            "." | ".." => {
-                if part == ".." && parts.len() > 1 {
-                    parts.pop();
-                }
-                if at == last {
-                    parts.push("");
-                }
-            }
-            part => parts.push(part),
+    let mut segments: Vec<&str> = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            // The first segment stays, because it stands for the root.
+            ".." if segments.len() > 1 => _ = segments.pop(),
+            "." | ".." => {}
+            name => segments.push(name),
         }
     }
-    format!("{}{query}", parts.join("/"))
+    // A path that ends with a dot segment names a directory, so the result ends with a slash.
+    if matches!(path.rsplit('/').next(), Some("." | "..")) {
+        segments.push("");
+    }
+    format!("{}{query}", segments.join("/"))
 }
 
 #[cfg(test)]

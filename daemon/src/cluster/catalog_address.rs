@@ -146,7 +146,8 @@ impl CatalogAddressResolver {
         CatalogAddressResolver { consensus, selector, peer_listen, lookup_lock: Arc::default() }
     }
 
-    /// Returns the address that this member wants.
+    /// Returns the address that this member wants, and updates the local fault about it. The result is `Unknown` if the lookup fails, takes
+    /// too long, or an earlier one still runs.
     pub async fn desired_address(&self) -> DesiredCatalogAddress {
         let advertised = self.consensus.status().node.info.peer_or_client_address().to_owned();
         if self.selector.is_none() && advertised.parse::<SocketAddr>().is_ok() {
@@ -219,7 +220,7 @@ fn find_address(
 fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
     let name = advertised.rsplit_once(':').map_or(advertised, |(name, _port)| name);
     let resolved = (name, 0).to_socket_addrs().ok()?.map(|address| address.ip());
-    // Loopback addresses come last. Among the others, the listener's is preferred, and then the lowest.
+    // Prefers an address that is not a loopback address, then the listener's address, then the lowest one.
     let ip = resolved.min_by_key(|ip| (ip.is_loopback(), *ip != listen.ip(), *ip))?;
     if !ip.is_loopback() || name == "localhost" {
         return Some(ip);

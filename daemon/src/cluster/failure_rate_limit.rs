@@ -48,7 +48,7 @@ impl<O: Eq + Hash> FailureRateLimiter<O> {
         self.failed.get(from).is_none_or(|failed| failed.decayed(now).count < FAILURE_BURST_MAX)
     }
 
-    /// Records a failed attempt. Returns whether the origin must wait from now on.
+    /// Records a failed attempt. Returns true only for the failure with which the origin reaches its limit, and must begin to wait.
     pub fn record_failure(&mut self, from: O, now: Timestamp) -> bool {
         if self.failed.len() >= ORIGINS_MAX && !self.failed.contains_key(&from) {
             self.evict(now);

@@ -146,6 +146,7 @@ impl AgentLiveness {
         self.record_contact(name, Some(process));
     }
 
+    /// Records that a host was heard now. Signals `host_heard_again` if the host is new, or returns after a long silence.
     fn record_contact(&self, name: &str, process: Option<AgentProcess>) {
         let mut heard = lock(&self.heard);
         // Read under the lock, so that the next report contains the heartbeat.
@@ -178,8 +179,9 @@ impl AgentLiveness {
         drop(copies.wait_for(|copies| copies.contains(&copy)).await);
     }
 
-    /// Returns as soon as this process is known to run on no copy, because the leader has not heard an older one of the host lately.
-    /// `ended`: the numbers of its predecessors that have stopped in order.
+    /// Records a heartbeat of this process, and waits until the process is known not to run on a clone of its host. That is so when
+    /// findings that cover this heartbeat show no older process of the host. `ended`: the ids of earlier processes that have shut down
+    /// cleanly, and so do not count.
     pub async fn until_known_as_original(&self, name: &str, process: AgentProcess, ended: &[u64]) {
         self.record_heartbeat(name, process);
         let heard_at = self.clock.now();
@@ -278,6 +280,7 @@ impl AgentLiveness {
         out.into_vec()
     }
 
+    /// Reads the response to an inquiry. If that member has heard a host more recently than this server, its time counts.
     fn record_silences(&self, response: &[u8]) {
         let uptime = self.clock.now().since_clock_start();
         let mut heard = lock(&self.heard);

@@ -192,12 +192,15 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
         let has_published_ipv6 = published.parse().is_ok_and(|address: SocketAddr| address.is_ipv6());
         // The kernel may run without IPv6.
         let supports_ipv6 = self.addresses.iter().any(|own| own.ip.is_ipv6());
-        if (has_published_ipv6 && supports_ipv6) || (reachable_by_ipv6 && !reachable_by_ipv4) {
+        let is_only_reachable_by_ipv6 = reachable_by_ipv6 && !reachable_by_ipv4;
+        if is_only_reachable_by_ipv6 || (has_published_ipv6 && supports_ipv6) {
             return SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), configured.port());
         }
         configured
     }
 
+    /// Returns the address of the listener. For a listener on all addresses, returns the source address of the route to `toward`, or else
+    /// of the route to any host.
     fn advertised_address(
         &self,
         listen: SocketAddr,
@@ -224,6 +227,8 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
         Some(SocketAddr::new(ip, listen.port()))
     }
 
+    /// Keeps the IP address of `before` while this host has it, and otherwise detects a new one by the route to one of `members` or to any
+    /// host. Returns `before` unchanged if it is a name, if the listener has a fixed address, or if the detection fails.
     fn current_address(&self, before: &str, listen: SocketAddr, members: &[String]) -> String {
         let Ok(known) = before.parse::<SocketAddr>() else { return before.to_owned() };
         if !listen.ip().is_unspecified() {

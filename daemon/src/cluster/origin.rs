@@ -76,11 +76,11 @@ pub fn is_incomplete(consensus: &Consensus) -> bool {
 
 /// Writes the record of a cluster that an earlier release has formed, before the cluster deletes its bootstrap token.
 pub async fn record_if_missing(consensus: &Consensus) -> Result<(), OriginError> {
-    let missing = {
+    let unrecorded_origin = {
         let view = consensus.state().view()?;
         if Origin::read(&view)?.is_some() { None } else { Origin::find(&view)? }
     };
-    if let Some(origin) = missing {
+    if let Some(origin) = unrecorded_origin {
         origin.write_if_unchanged(consensus, 0).await?;
     }
     Ok(())

@@ -75,10 +75,10 @@ async fn query_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Opt
     join_all(requests).await
 }
 
-/// Joins lists. The same refusal by several members appears once.
+/// Joins lists, and sorts the refusals by their last time. The same refusal by several members appears once, with the sum of its counts.
 fn merge_lists(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
-    // The latest beginning, unless a list has none.
+    // The joined list covers the period that all lists cover. Its beginning is `None` if that of any list is.
     let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
     let mut merged: BTreeMap<[String; 3], PermissionDenial> = BTreeMap::new();
     for refusal in lists.into_iter().flat_map(|list| list.refusals) {

@@ -84,7 +84,8 @@ impl ReplacedServers {
         }
     }
 
-    /// Records that a silent voter loses its vote, without another server getting one.
+    /// Records that a silent voter loses its vote, without another server getting one. A spare voter that has not expired counts as its
+    /// replacement. Without one, the vote counts as missing.
     pub fn record_demotion(&mut self, id: u64, now_ms: u64) {
         if self.is_replaced(id) || self.missing.contains(&id) {
             return;

@@ -143,7 +143,8 @@ impl JoinParameters<'_> {
         matches!(self.token.purpose(), Purpose::Bootstrap { .. })
     }
 
-    /// Returns the nodes to ask. Each address is contained once.
+    /// Returns the nodes to ask, each address once, and this node apart from them. Also publishes all names, before they are resolved, as
+    /// the contacts of the present attempt.
     pub(super) async fn contacts(&self, listen: SocketAddr) -> Contacts {
         let discovered = self.discovery.find_contact_points().await;
         let mut named = [self.preferred_contacts, self.token.contacts()].concat();
@@ -270,6 +271,7 @@ impl RoundResults {
         }
     }
 
+    /// Returns an error if the join has to end: after a final refusal, or after [`JOIN_TIMEOUT`].
     fn check_may_retry(&self, started: Instant) -> Result<(), InitOrJoinError> {
         let has_timed_out = started.elapsed() >= JOIN_TIMEOUT;
         if let Some((_, why)) = &self.refusal

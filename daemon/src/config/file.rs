@@ -40,17 +40,19 @@ impl FileParser<'_> {
         Origin::File { path: self.path.to_owned(), line: self.lines.line_at_offset(offset) }
     }
 
+    /// Parses a top-level entry, which should be a section. The keys of an unknown section are parsed too, so that each is reported as
+    /// unknown.
     fn parse_section(&mut self, name: &Spanned<Cow<'_, str>>, content: &Spanned<DeValue<'_>>) {
         let origin = self.origin_at(name.span().start);
         let name = name.get_ref();
-        let known = keys::SECTIONS.iter().any(|(known, _)| known == name);
+        let is_known = keys::SECTIONS.iter().any(|(section, _)| section == name);
         match content.get_ref() {
-            DeValue::Table(entries) if known || !entries.is_empty() => {
+            DeValue::Table(entries) if is_known || !entries.is_empty() => {
                 for (key, value) in entries {
                     self.parse_key(&format!("{name}.{}", key.get_ref()), key.span().start, value);
                 }
             }
-            _value if known => {
+            _value if is_known => {
                 let text = format!("`{name}` is a section: write [{name}] and its keys below");
                 self.problems.push(Problem::at(&origin, text));
             }

@@ -6,15 +6,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// `localhost:8500`, `http://10.0.0.1:8500`, `[::1]:8500`. If only `8500` or `10.0.0.1` is given, `usual` supplies the other part.
 pub(super) fn parse_address(text: &str, usual: SocketAddr) -> Option<SocketAddr> {
     let text = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
+    if text.is_empty() {
+        return None;
+    }
     if let Ok(address) = text.parse() {
         return Some(address);
     }
-    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+    let is_only_port = text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_only_port {
         return Some(SocketAddr::new(usual.ip(), text.parse().ok()?));
     }
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !text.ends_with(']') => (host, port.parse().ok()?),
-        Some(_) | None if text.is_empty() => return None,
+        // There is no port. In `[::1]`, the last colon is part of the address.
         Some(_) | None => (text, usual.port()),
     };
     Some(SocketAddr::new(parse_ip(host)?, port))

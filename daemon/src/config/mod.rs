@@ -427,17 +427,18 @@ impl MergedLayers {
         }
     }
 
-    /// Keeps the name under which the cluster knows this member, even if its host was renamed. `in_force`: the name of the running
-    /// node; `None`: the name is read from the data directory.
-    fn preserve_member_name(&mut self, in_force: Option<&str>) {
+    /// Keeps the name under which the cluster knows this member, even if its host was renamed. `running_name`: the name of the running
+    /// node. Without it, the name is read from the data directory, and a renamed host causes a warning.
+    fn preserve_member_name(&mut self, running_name: Option<&str>) {
         if self.settings.get(&keys::NODE_NAME).is_some() {
             return;
         }
-        let kept =
-            in_force.map(str::to_owned).or_else(|| storage::member_name(&self.settings.get(&keys::STORAGE_DATA_DIR)));
+        let kept = running_name
+            .map(str::to_owned)
+            .or_else(|| storage::member_name(&self.settings.get(&keys::STORAGE_DATA_DIR)));
         let Some(kept) = kept.filter(|kept| *kept != self.default_node_name) else { return };
         let host = std::mem::replace(&mut self.default_node_name, kept.clone());
-        if in_force.is_none() {
+        if running_name.is_none() {
             let text = format!(
                 "the host is now called {host:?}, but the node keeps its name {kept:?}, under which its cluster knows \
                  it; set node.name = {kept:?} to confirm this, or stop the node and run `konsuld data rename {host}`"

@@ -30,7 +30,7 @@ pub(super) fn shared_settings(settings: &Settings) -> Vec<SharedSetting> {
         .collect()
 }
 
-/// Omits the parts of a value that belong to one host.
+/// Describes a value without the parts that belong to one host, such as paths and IP addresses.
 fn describe(value: Option<&Value>) -> String {
     match value {
         None => "not set".to_owned(),

@@ -434,6 +434,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Returns `None` if no endpoint is set. Conflicting settings are reported in either case.
     fn trace_config(&mut self, node: &NodeSection) -> Option<TraceConfig> {
         let ca_file = self.get(&keys::TELEMETRY_OTLP_CA_FILE);
         let endpoint = self.get(&keys::TELEMETRY_OTLP_ENDPOINT);

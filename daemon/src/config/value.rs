@@ -301,6 +301,7 @@ impl Kind {
             Kind::Path => Some(RawValue::Text(absolute_path(text))),
             _ => None,
         };
+        // Any other text is passed on unchanged, to be parsed or refused like a string in the file.
         Ok(typed.unwrap_or_else(|| RawValue::Text(text.into())))
     }
 }
@@ -409,8 +410,8 @@ fn is_url(text: &str) -> bool {
 
 /// Parses a size in powers of 1024. "64MB" is refused because it is ambiguous.
 fn parse_size_bytes(text: &str) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
+    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
+    let (number, unit) = text.split_at(unit_start);
     let factor: u64 = match unit.trim() {
         "" | "B" => 1,
         "KiB" => 1 << 10,
@@ -422,7 +423,8 @@ fn parse_size_bytes(text: &str) -> Option<u64> {
     number.replace('_', "").parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have a space before the unit: `10 s`.
+/// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have whole days, `7d`, and a space before the unit,
+/// `10 s`.
 fn parse_duration_ms(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     if unit.trim_end() == "d"

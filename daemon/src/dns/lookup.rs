@@ -146,7 +146,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Answers for a name that may be in a linked datacenter. Only its services and hosts need the link.
+    /// Answers for a name that may be in a linked datacenter. A question for a service or a host there is deferred to the link. Addresses
+    /// and names that only have names below them are answered here. Any other name does not exist.
     fn other_datacenter_reply(&self, asked: DomainQuestion<'_>) -> Result<Reply, StateError> {
         let linked = if let Reach::WithLinks(_) = self.reach { self.view.linked_datacenters()? } else { Vec::new() };
         for datacenter in linked {
@@ -268,6 +269,7 @@ impl Lookup<'_> {
         Ok(reply)
     }
 
+    /// Returns the records of the usable instances of a service. Without any, the name still exists if there are names below it.
     fn service_reply(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
         let usable = self.usable_instances(name, tag)?;
         if !usable.is_empty() {
@@ -501,7 +503,8 @@ impl Lookup<'_> {
         Some((name, TargetNamePosition { offset, prefix_bytes, suffix: TargetNameSuffix::Address }))
     }
 
-    /// Returns where clients that ask for records of this type can reach an instance.
+    /// Returns where clients that ask for records of this type can reach an instance: at an address of the service, or else at that of its
+    /// host.
     fn instance_target(&self, asked: DomainQuestion<'_>, instance: &Instance<'_>) -> Option<ServiceTarget> {
         let service = &instance.service.value;
         let tagged = |tag: &str| {
@@ -550,6 +553,7 @@ impl Lookup<'_> {
         if !matches!(self.zone.category(name), NameCategory::InOwnDomain(_)) {
             return Ok(Vec::new());
         }
+        // Only addresses are added for a target.
         let kind = if kind == RecordType::AAAA { kind } else { RecordType::A };
         let reply = self.answer_with_alias_limit(name, kind, aliases_left)?;
         let owner = OwnerName::name(name);

@@ -141,6 +141,7 @@ pub(super) fn parse_query(bytes: &[u8]) -> Result<Request, InvalidQuery> {
 /// Returns an error reply: the header of the query as that of a reply without records, followed by the question if there is one.
 fn refuse_query(query: &[u8], code: ResponseCode) -> InvalidQuery {
     let mut reply = vec![0; HEADER_BYTES];
+    // Bytes 0 and 1 are the id, 2 and 3 the flags and the code, 4 and 5 the number of questions.
     reply[..2].copy_from_slice(&query[..2]);
     if let Some(question) = raw_question(query) {
         reply[5] = 1;
@@ -154,16 +155,17 @@ fn refuse_query(query: &[u8], code: ResponseCode) -> InvalidQuery {
 /// Returns the bytes of the question, if there is exactly one. Its name cannot end with a pointer, because no other name precedes
 /// it.
 pub(super) fn raw_question(query: &[u8]) -> Option<&[u8]> {
-    let mut end = HEADER_BYTES;
-    while let length @ 1..64 = *query.get(end)? {
-        end += 1 + usize::from(length);
+    let mut labels_end = HEADER_BYTES;
+    while let label_length @ 1..64 = *query.get(labels_end)? {
+        labels_end += 1 + usize::from(label_length);
     }
     let has_one_question = query[4..6] == [0, 1];
-    if !has_one_question || query[end] != 0 {
+    let ends_with_root = query[labels_end] == 0;
+    if !has_one_question || !ends_with_root {
         return None;
     }
-    // The type and the class follow the name.
-    query.get(HEADER_BYTES..end + 5)
+    // The root label has one byte. The type and the class follow it, with two bytes each.
+    query.get(HEADER_BYTES..labels_end + 5)
 }
 
 /// Returns a label for metrics. Rare types share one, which limits the number of labels.
@@ -261,7 +263,8 @@ pub(super) fn write_truncated(out: &mut Vec<u8>, request: &Request) {
 }
 
 impl Request {
-    /// Returns the maximum size and the maximum number of answers of the reply.
+    /// Returns the maximum size and the maximum number of answers of the reply. The number is only limited for UDP replies of the smallest
+    /// size; an `answers_max` of 0 means no limit.
     fn reply_limits(&self, transport: TransportLimits) -> (usize, usize) {
         match transport {
             TransportLimits::Tcp { .. } => (MESSAGE_BYTES_MAX, usize::MAX),
@@ -292,14 +295,15 @@ struct MessageWriter<'p> {
 }
 
 impl<'p> MessageWriter<'p> {
+    /// Writes a blank header and the question, and reserves space for the OPT record.
     fn begin(out: &'p mut Vec<u8>, request: &Request, bytes_max: usize) -> MessageWriter<'p> {
         let start_offset = out.len();
         out.extend_from_slice(&[0; HEADER_BYTES]);
         put_name(out, request.question.name());
         out.extend_from_slice(&u16::from(request.question.query_type()).to_be_bytes());
         out.extend_from_slice(&u16::from(request.question.query_class()).to_be_bytes());
-        let extension = request.edns.as_ref().map_or(0, EdnsOptions::encoded_len);
-        let bytes_max = bytes_max - extension;
+        let opt_record_bytes = request.edns.as_ref().map_or(0, EdnsOptions::encoded_len);
+        let bytes_max = bytes_max - opt_record_bytes;
         MessageWriter {
             out,
             start_offset,
@@ -391,7 +395,8 @@ impl<'p> MessageWriter<'p> {
         self.out.extend_from_slice(&record.body);
     }
 
-    /// Writes the target of a record again, as a pointer to it or to its common suffix.
+    /// Writes the target of a record again, as briefly as possible: as a pointer to it, as its first labels and a pointer to its common
+    /// suffix, or in full. `body`: the body of that record, which is at `body_offset` in the message.
     fn put_target(&mut self, target: TargetNamePosition, body_offset: usize, body: &[u8]) {
         if let Some(pointer) = compression_pointer(body_offset + target.offset) {
             return self.put_pointer(pointer);
@@ -487,8 +492,10 @@ impl EdnsOptions {
     }
 }
 
-/// Writes the OPT record. As in Consul, it repeats the size that the client accepts. The answer is the same for every network.
+/// Writes the OPT record (RFC 6891). As in Consul, it repeats the size that the client accepts. A client subnet is repeated with the scope
+/// 0, because the answer is the same for every network.
 fn put_opt_record(out: &mut Vec<u8>, bytes_max: u16, code_high: u8, subnet: Option<ClientSubnet>) {
+    // The owner is the root. The class holds the size, and the TTL begins with the high bits of the response code.
     out.push(0);
     out.extend_from_slice(&u16::from(RecordType::OPT).to_be_bytes());
     out.extend_from_slice(&bytes_max.to_be_bytes());
@@ -497,9 +504,11 @@ fn put_opt_record(out: &mut Vec<u8>, bytes_max: u16, code_high: u8, subnet: Opti
         subnet.set_scope_prefix(0);
         Vec::try_from(&subnet).ok()
     });
+    // The length of the data follows, and then its only option: a code and a length of two bytes each, and the subnet.
     let Some(subnet) = subnet else { return out.extend_from_slice(&[0, 0]) };
-    for number in [subnet.len() + 4, usize::from(u16::from(EdnsCode::Subnet)), subnet.len()] {
-        out.extend_from_slice(&to_u16(number).to_be_bytes());
-    }
+    let data_bytes = 4 + subnet.len();
+    out.extend_from_slice(&to_u16(data_bytes).to_be_bytes());
+    out.extend_from_slice(&u16::from(EdnsCode::Subnet).to_be_bytes());
+    out.extend_from_slice(&to_u16(subnet.len()).to_be_bytes());
     out.extend_from_slice(&subnet);
 }

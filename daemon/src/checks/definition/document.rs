@@ -147,8 +147,9 @@ fn line_of(text: &str, offset: usize) -> usize {
     1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 
+/// Checks the syntax of a JSON file. The text needs no conversion, so the start of each line maps to itself.
 fn from_json(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
-    // These messages name a line; Go's messages do not.
+    // The syntax is checked with serde_json, because its errors name a line and Go's messages do not.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         let why = error.to_string();
         let why = why.split(" at line ").next().unwrap_or_default();
@@ -208,12 +209,13 @@ fn convert_hcl_object(
     converted: &mut ConvertedJson,
     fields: &[(String, hcl::Value)],
 ) -> Result<(), DefinitionFileError> {
-    let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
+    let mut values_by_name: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
     for (name, value) in fields {
-        named.entry(name).or_default().push(value);
+        values_by_name.entry(name).or_default().push(value);
     }
-    converted.write_bracketed(*b"{}", named, |converted, (name, values)| {
+    converted.write_bracketed(*b"{}", values_by_name, |converted, (name, values)| {
         converted.name(name);
+        // `None` if any of the values is neither a block nor a list.
         let lists: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
         if let Some(lists) = lists
             && lists.len() > 1

@@ -34,6 +34,7 @@ impl<'t> Dialer<'t> {
         Dialer { tls, looked_up: Some((address, addresses)) }
     }
 
+    /// Returns the result of the earlier lookup if that was for this address. Any other address is looked up now.
     pub(super) async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
         match &self.looked_up {
             Some((known, lookup)) if known == address => match lookup {

@@ -16,6 +16,8 @@ const STATUS_SERVING: u8 = 1;
 const STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 /// Maximum size of a response. A valid one has a few bytes.
 const RESPONSE_BYTES_MAX: usize = 4096;
+/// The Protobuf tag of `HealthCheckRequest.service`: field 1, with a length before its content.
+const SERVICE_FIELD_TAG: u8 = 0x0a;
 
 /// Queries the health of `service`; an empty name stands for the whole server.
 pub(super) async fn probe(
@@ -47,6 +49,7 @@ async fn send_ping(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer
     let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, dialer, b"h2").await?;
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
+    // The connection has to be polled as well, because it sends the ping and reads the response.
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         response = ping.ping(h2::Ping::opaque()) => response.map(drop).map_err(io::Error::other),
@@ -113,13 +116,8 @@ async fn call_health_service(
 fn encode_request(service: &str) -> Bytes {
     let mut fields = BytesMut::new();
     if !service.is_empty() {
-        fields.put_u8(0x0a);
-        let mut length = service.len();
-        while length > 0x7f {
-            fields.put_u8(0x80 | (length & 0x7f).to_le_bytes()[0]);
-            length >>= 7;
-        }
-        fields.put_u8(length.to_le_bytes()[0]);
+        fields.put_u8(SERVICE_FIELD_TAG);
+        put_varint(&mut fields, service.len());
         fields.put_slice(service.as_bytes());
     }
     let mut frame = BytesMut::new();
@@ -127,6 +125,15 @@ fn encode_request(service: &str) -> Bytes {
     frame.put_u32(u32::try_from(fields.len()).unwrap_or(u32::MAX));
     frame.put_slice(&fields);
     frame.freeze()
+}
+
+/// Writes a Protobuf varint: seven bits in each byte, the lowest first. The high bit means that another byte follows.
+fn put_varint(out: &mut BytesMut, mut number: usize) {
+    while number > 0x7f {
+        out.put_u8(0x80 | (number & 0x7f).to_le_bytes()[0]);
+        number >>= 7;
+    }
+    out.put_u8(number.to_le_bytes()[0]);
 }
 
 /// Returns the gRPC error in the headers or trailers, if there is one.

@@ -104,7 +104,8 @@ async fn follow_redirects(
     output_bytes_max: usize,
 ) -> Result<ProbeResponse, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
-    let limits = BodyLimits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
+    let reserved_time = (end - Instant::now()) / 20;
+    let limits = BodyLimits { deadline: end - reserved_time, output_bytes_max };
     let mut request = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
         let response = request.send(probe, dialer, limits).await?;

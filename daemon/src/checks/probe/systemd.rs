@@ -195,18 +195,20 @@ impl Unit {
         Some(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({})", self.name)))
     }
 
-    /// Returns the result for a unit that is active without a process. `state`: describes its state.
+    /// Returns the result for a unit that is active without a process: a warning if an instance of its template runs, and critical if none
+    /// does. The output begins with `state`, and suggests which unit to check.
     async fn status_without_process(&self, state: &str) -> zbus::Result<CheckResult> {
         let instances = self.template_instances().await?;
         let names: Vec<&str> = instances.iter().map(|(name, ..)| name.as_str()).take(LISTED_INSTANCES_MAX).collect();
-        let instead = if names.is_empty() { "the unit that runs the program".to_owned() } else { names.join(" or ") };
+        let unit_to_check =
+            if names.is_empty() { "the unit that runs the program".to_owned() } else { names.join(" or ") };
         let why = "runs no process, so its state does not show the health of a service";
         // A critical check could make clients drop a service whose program runs under another unit.
         let has_running_instance = instances
             .iter()
             .any(|(_, _, _, active_state, sub_state, ..)| active_state == "active" && sub_state == "running");
         let status = if has_running_instance { CheckStatus::Warning } else { CheckStatus::Critical };
-        Ok(CheckResult { status, output: format!("{state}, but {why}; check {instead} instead") })
+        Ok(CheckResult { status, output: format!("{state}, but {why}; check {unit_to_check} instead") })
     }
 
     async fn status_of_inactive_holder(&self, service: &str) -> zbus::Result<CheckResult> {
@@ -224,11 +226,11 @@ impl Unit {
 
     /// Returns whether a process keeps the unit active. A service of type `oneshot` can stay active after its program has ended,
     /// and a target never has a process. Mounts, sockets and timers work without one.
-    async fn has_process(&self, sub: &str) -> zbus::Result<bool> {
+    async fn has_process(&self, sub_state: &str) -> zbus::Result<bool> {
         if self.name.ends_with(".target") {
             return Ok(false);
         }
-        if sub != "exited" {
+        if sub_state != "exited" {
             return Ok(true);
         }
         match call_manager(&self.connection, "GetUnitProcesses", &(&self.name,)).await {
@@ -242,9 +244,10 @@ impl Unit {
     /// `postgresql@15-main.service`.
     async fn template_instances(&self) -> zbus::Result<Vec<ListedUnit>> {
         let stem = self.name.rsplit_once('.').map_or(self.name.as_str(), |(stem, _)| stem);
-        let states = [""; 0];
+        let any_state = [""; 0];
         let patterns = [format!("{stem}@*.service")];
-        let listed = match call_manager(&self.connection, "ListUnitsByPatterns", &(&states[..], &patterns[..])).await {
+        let listed = match call_manager(&self.connection, "ListUnitsByPatterns", &(&any_state[..], &patterns[..])).await
+        {
             Ok(response) => response.body().deserialize::<Vec<ListedUnit>>()?,
             Err(zbus::Error::MethodError(..)) => Vec::new(),
             Err(error) => return Err(error),

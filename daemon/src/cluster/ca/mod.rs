@@ -138,6 +138,8 @@ impl Ca {
         Ok(CaGeneration { number, stage, certificate, sealed_key, sealing_key_id: sealing_key.id(), cross_cert })
     }
 
+    /// Signs the key of `successor` with this CA, so that clients that trust only this CA accept the certificates of the successor. The
+    /// cross-certificate expires with the first of the two CAs.
     fn cross_sign(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<CrossCert, CaError> {
         let validity = successor.cert_info.validity;
         let until_ms = validity.not_after_ms.min(self.cert_info.validity.not_after_ms);

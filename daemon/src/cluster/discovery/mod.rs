@@ -175,7 +175,7 @@ impl Discovery {
     }
 
     /// Queries the methods whose results have expired. Returns the contact points of all methods, each address once and in the order
-    /// in which to try them. Never fails, and ends within seconds.
+    /// in which to try them. Never fails, and ends within seconds. Also counts the rounds in a row that find the same addresses.
     pub async fn find_contact_points(&self) -> Vec<ContactPoint> {
         self.metrics.rounds.inc();
         let before = self.cached_contact_points();

@@ -37,7 +37,8 @@ impl Resolver {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
-        // By resolv.conf(5), the default is the name server on this host. Addresses and the names in /etc/hosts need none.
+        // A file without a name server does not parse, so the default of resolv.conf(5) is added: the name server on this host. Addresses
+        // and the names in /etc/hosts resolve even if none runs there.
         let (config, options) = match parse_resolv_conf(&text) {
             Ok(parsed) => parsed,
             Err(_) => parse_resolv_conf([&text[..], b"\nnameserver 127.0.0.1\n"].concat())?,
@@ -45,6 +46,7 @@ impl Resolver {
         Resolver::of(&config, options)
     }
 
+    /// Creates one resolver for each name server, without retries or a cache. [`Resolver::ask`] decides when to try the next server.
     fn of(config: &ResolverConfig, mut options: ResolverOpts) -> Result<Resolver, NetError> {
         options.timeout = QUERY_TIMEOUT;
         options.attempts = 0;

@@ -44,6 +44,7 @@ pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<Di
     }
 }
 
+/// Returns the `ip:port` addresses of a seed, and how long they are valid; `None`: there is no such host.
 async fn resolve(
     seed: &str,
     resolver: &Resolver,

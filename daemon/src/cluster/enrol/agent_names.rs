@@ -74,8 +74,8 @@ impl AgentNameArbiter {
         }
     }
 
-    /// A host may replace a silent one. If both were alive at the same time, they are two hosts with one name, and only an operator decides
-    /// which one has it.
+    /// Decides on a name that an agent has. The agent itself, with its known key, always gets it. Another host may replace a silent agent.
+    /// If both were alive at the same time, they are two hosts with one name, and only an operator decides which one has it.
     fn decide_agent_takeover(&self, view: &View, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
         let NameRequest { name, spki_sha256, .. } = host;
         if view.agent_host(name)?.is_some_and(|known| known.value.spki_hash == *spki_sha256) {
@@ -96,8 +96,9 @@ impl AgentNameArbiter {
 }
 
 impl RefusedHosts {
-    /// Returns whether a host may replace the one with its name, and notes a refusal while that one is alive. `is_alive` and
-    /// `silence` describe the host that has the name.
+    /// Returns whether `host` may replace the holder of its name, and records a refusal. `is_alive` and `silence` describe the holder.
+    /// A host without an earlier refusal may replace a holder that is not alive. After a refusal, the holder must also have been silent for
+    /// [`NAME_TAKEOVER_DELAY`], and must not have been heard since that refusal.
     fn may_replace(&mut self, host: NameRequest<'_>, is_alive: bool, silence: Duration, now: Timestamp) -> bool {
         let key = (host.name.to_ascii_lowercase(), *host.spki_sha256);
         let Some(refused) = self.0.get_mut(&key) else {
@@ -126,7 +127,8 @@ impl RefusedHosts {
     }
 }
 
-/// A host may take over the entry that clients registered for it. It may replace a critical one, without its services.
+/// Decides on a name that no member or agent has, but that clients may have registered. A host takes over such an entry if it connects from
+/// one of its addresses. From another address, it may only replace a critical entry, without its services.
 fn decide_external_takeover(view: &View, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
     let NameRequest { name, address: from, .. } = host;
     let Some(known) = view.node(name)? else { return Ok(NameDecision::Granted) };

@@ -22,8 +22,8 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a member to show its certificate. The first packet may be lost.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of redirections to a leader that are followed in a row.
-const LEADER_REDIRECTS_MAX: usize = 3;
+/// Maximum number of requests in a row: the first one, and those that follow a redirection to a leader.
+const JOIN_REQUESTS_MAX: usize = 3;
 
 pub const UNREACHABLE_SERVER_ADVICE: &str = "open that port in the firewalls, or set peer.advertise on that server to an address \
                                              that this host reaches, and restart it";
@@ -117,12 +117,13 @@ impl JoiningNode {
 /// Sends a request to join to the node at `address`, and then to the leader that it names.
 pub async fn join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
-    for _ in 1..LEADER_REDIRECTS_MAX {
+    for _ in 1..JOIN_REQUESTS_MAX {
         match request_join(token, &address, me).await? {
             JoinOutcome::NotLeader { leader_address: Some(rpc) } if rpc != address => address = rpc,
             response => return Ok(response),
         }
     }
+    // The last response is returned even if it names yet another leader.
     request_join(token, &address, me).await
 }
 

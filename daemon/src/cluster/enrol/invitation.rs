@@ -24,10 +24,11 @@ pub async fn invite(
 ) -> Result<Result<u64, String>, JoinCallError> {
     let parties = EnrolParties { trust: &JoinTrust::BootstrapSecret, files: Some(files), server_name: Some(name) };
     let request = |_: &[u8; 32]| TokenProofEnvelope { body: token.render().as_bytes(), proof: None }.encode();
-    let sent = peer::enrol(address, parties, request, INVITATION_TIMEOUT).await;
-    let sent = sent.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
-    let response = TokenProofEnvelope::decode(&sent.payload).and_then(|envelope| EnrolResponse::decode(envelope.body));
-    Ok(match response.map_err(|source| JoinCallError::Malformed { address: sent.address, source })? {
+    let reply = peer::enrol(address, parties, request, INVITATION_TIMEOUT).await;
+    let reply = reply.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
+    let response = TokenProofEnvelope::decode(&reply.payload).and_then(|envelope| EnrolResponse::decode(envelope.body));
+    let response = response.map_err(|source| JoinCallError::Malformed { address: reply.address, source })?;
+    Ok(match response {
         EnrolResponse::Joined { node_id } => Ok(node_id),
         EnrolResponse::Refused { code, why } if code != RefusalCode::Malformed => Err(format!("it responds: {why}")),
         _ => Err("it is in a cluster already, or runs an older version".to_owned()),

@@ -19,7 +19,8 @@ pub(super) struct LinkApplicant<'r> {
 }
 
 impl<'r> LinkApplicant<'r> {
-    /// `role`: that of the token, whose text a client can change.
+    /// Checks that both the request and its token are for a link, and that the names are valid. `role`: the role that the cluster has
+    /// stored for the token, because a client can change the text of a token.
     pub(super) fn new(request: &'r EnrolRequest, role: JoinRole) -> Result<LinkApplicant<'r>, String> {
         let Some(origin) = request.link.0 else { return Err(BadToken::ForLink.to_string()) };
         if role != JoinRole::Datacenter {
@@ -33,6 +34,7 @@ impl<'r> LinkApplicant<'r> {
         }
     }
 
+    /// Refuses a link from this cluster itself, and one whose datacenter name this cluster or another linked cluster has.
     pub(super) fn check(&self, consensus: &Consensus, own_datacenter: &str) -> Result<(), LinkChangeError> {
         if self.origin.cluster_id == consensus.identity().cluster_id {
             let why = "the token is from this same cluster; run `konsulctl cluster link` on the other one";
@@ -49,6 +51,7 @@ impl<'r> LinkApplicant<'r> {
         }
     }
 
+    /// Refuses the applicant if `known`, the link with its datacenter name, belongs to another cluster.
     fn check_name(&self, known: &Link) -> Result<(), String> {
         if !link_row::is_of_other_cluster(known, self.origin.cluster_id) {
             return Ok(());

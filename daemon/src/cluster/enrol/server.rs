@@ -157,11 +157,9 @@ impl Enroller {
             }
         };
         let response = self.decide(joiner, &received.envelope, &received.request).await;
-        let bootstrap_token = self
-            .deps
-            .bootstrap_token
-            .as_ref()
-            .filter(|bootstrap_token| Some(bootstrap_token.id()) == received.token_id());
+        // If the request names the bootstrap token of this node, the response proves that this node holds it too.
+        let bootstrap_token =
+            self.deps.bootstrap_token.as_ref().filter(|token| Some(token.id()) == received.token_id());
         received.respond(&response.encode(), bootstrap_token)
     }
 
@@ -372,10 +370,11 @@ impl Enroller {
             let former = CatalogWrite::Deregister(Deregistration { node: name, service_id: "", check_id: "" });
             consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
         }
-        Ok(self.build_grant(0, role, SignedChain::default())?)
+        let no_node_id = 0;
+        Ok(self.build_grant(no_node_id, role, SignedChain::default())?)
     }
 
-    /// Admits a link from another cluster. A link that was removed needs a new token, even with the same key.
+    /// Admits a link from another cluster. A dry run makes the checks, but neither uses the token nor stores the link.
     async fn admit_link(
         &self,
         from: SocketAddr,
@@ -385,6 +384,7 @@ impl Enroller {
     ) -> Result<JoinGrant, GrantFailure> {
         let EnrollerDeps { consensus, clock, datacenter, .. } = &self.deps;
         let now_ms = clock.wall().as_millis();
+        // A link that was removed needs a new token, even with the same key. So an earlier use with this key does not count.
         let has_joined = false;
         token.authorize_join(now_ms, has_joined).map_err(unusable_token_denial)?;
         let applicant =
@@ -394,7 +394,8 @@ impl Enroller {
             self.use_token(from, request, spki, now_ms).await?;
             applicant.store(consensus, spki, from, now_ms).await.map_err(link_denial)?;
         }
-        Ok(self.build_grant(0, JoinRole::Datacenter, SignedChain::default())?)
+        let no_node_id = 0;
+        Ok(self.build_grant(no_node_id, JoinRole::Datacenter, SignedChain::default())?)
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
@@ -447,7 +448,8 @@ impl Enroller {
     }
 }
 
-/// Where the hosts bring their certificates, a token alone admits none.
+/// Checks that a joining host has shown a valid certificate for `name`. This is required in addition to the token if the hosts bring their
+/// own certificates.
 fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), JoinDenial> {
     let why = match certificate {
         JoinerCertificate::NotRequired => return Ok(()),

@@ -51,8 +51,10 @@ impl Enroller {
         response
     }
 
+    /// Checks that a host may join without a token. Once a cluster with TLS has issued join tokens, only its static peers may, and only if
+    /// no agent has their name.
     fn check_needs_no_token(&self, from: &PeerIdentity) -> Result<(), String> {
-        // Without TLS, a host can claim any name.
+        // Without TLS, a check of the name would be useless, because a host can claim any name.
         if from.encryption == Encryption::Plain || !has_issued_join_tokens(&self.deps.consensus) {
             return Ok(());
         }

@@ -44,6 +44,7 @@ async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool)
     join_all(probes).await.into_iter().flatten().next()
 }
 
+/// Describes the member at this contact point, and what to do. Returns `None` if no member answers there.
 async fn describe_member_at(point: &ContactPoint, has_cert_files: bool) -> Option<String> {
     let identity = match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
         Ok(identity) => identity?,
@@ -52,6 +53,7 @@ async fn describe_member_at(point: &ContactPoint, has_cert_files: bool) -> Optio
             return None;
         }
     };
+    // With certificate files, a node without a cluster has a certificate too, but no proof of membership.
     if has_cert_files && identity.member.is_none() {
         return None;
     }

@@ -100,7 +100,8 @@ impl CertificateFiles {
         why_not_valid_now(self.validity()?, now_ms, self.advice_or(RENEWAL_ADVICE))
     }
 
-    /// Returns why this host needs other files, before it loses its connections or is started again.
+    /// Returns why this host needs new certificate files: the last ones were refused, its certificate expires, or a CA does. The first of
+    /// these reasons that applies is returned.
     pub fn renewal_reason(&self, now_ms: u64) -> Option<String> {
         let state = self.state();
         if let Some(refusal) = state.watch.refusal() {

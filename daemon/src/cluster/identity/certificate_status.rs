@@ -62,7 +62,8 @@ impl CertificateStatus {
         self.pool.encryption(node_id)
     }
 
-    /// Returns the reason why this node's certificate keeps it from working, if there is one.
+    /// Returns the reason why this node's certificate keeps it from working, if there is one. Three certificates are checked in turn: that
+    /// of the files, that of the cluster's CA, and one that this node has replaced before it became valid.
     pub fn not_ready_reason(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
         if let Some(files) = &self.cert_files

@@ -419,7 +419,8 @@ impl ClusterCa {
         *lock(&self.inner.rotation_blockers) = waiting;
     }
 
-    /// Creates the next CA on the leader. It is sealed with a new sealing key, so that knowing the old one is of no use.
+    /// Creates the next CA on the leader, and returns its number. Unless another program provides the sealing keys, it is sealed with a new
+    /// one, so that knowing the old key is of no use.
     async fn begin_rotation(&self) -> Result<u64, ClusterCaError> {
         let StoredCa { record, index } = self.read_record()?.ok_or(ClusterCaError::NoCa)?;
         if let Some(busy) = record.generations().iter().find(|generation| generation.stage != RotationStage::Active) {

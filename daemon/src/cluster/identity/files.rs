@@ -84,21 +84,26 @@ impl IdentityFiles {
 
     /// Loads this node's identity; `None`: it has none yet. The caller must check whether the certificate is still valid.
     pub fn load(&self) -> Result<Option<TlsCredentials>, IdentityError> {
-        let Some(chain) = read_if_exists(&self.chain_path())? else { return Ok(None) };
-        let chain = parse_certificates(&self.chain_path(), &chain)?;
+        let Some(chain_pem) = read_if_exists(&self.chain_path())? else { return Ok(None) };
+        let chain = parse_certificates(&self.chain_path(), &chain_pem)?;
         let roots_path = self.roots_path();
-        let roots =
+        let roots_pem =
             read_if_exists(&roots_path)?.ok_or_else(|| IdentityError::NoCertificate { path: roots_path.clone() })?;
-        let roots = parse_certificates(&roots_path, &roots)?;
+        let roots = parse_certificates(&roots_path, &roots_pem)?;
         let leaf =
             CertInfo::parse(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain_path(), source })?;
+        let key = self.load_key_of(&leaf)?;
+        Ok(Some(TlsCredentials { chain, key, roots, cross_signed: Vec::new() }))
+    }
+
+    /// Loads the key that matches this certificate. The file has several keys if [`IdentityFiles::store`] was interrupted.
+    fn load_key_of(&self, leaf: &CertInfo) -> Result<PrivateKeyDer<'static>, IdentityError> {
         let path = self.key_path();
-        let keys = read_if_exists(&path)?.unwrap_or_default();
-        let keys = PrivateKeyDer::pem_slice_iter(&keys).collect::<Result<Vec<_>, _>>();
+        let keys_pem = read_if_exists(&path)?.unwrap_or_default();
+        let keys = PrivateKeyDer::pem_slice_iter(&keys_pem).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
         warn_if_exposed("this node's private key", &path);
-        let key = keys.into_iter().find(|key| key_matches(key, &leaf)).ok_or(IdentityError::NoKey { path })?;
-        Ok(Some(TlsCredentials { chain, key, roots, cross_signed: Vec::new() }))
+        keys.into_iter().find(|key| key_matches(key, leaf)).ok_or(IdentityError::NoKey { path })
     }
 
     /// Stores the identity of this node, in place of any earlier one.
@@ -107,6 +112,7 @@ impl IdentityFiles {
         self.store_roots(&credentials.roots)?;
         let new_key_pem = encode_pem("PRIVATE KEY", credentials.key.secret_der());
         let old_key_pem = read_if_exists(&self.key_path())?.unwrap_or_default();
+        // The key file holds both keys while the certificate is replaced, so that one of them matches after a crash.
         let both_keys = [new_key_pem.as_bytes(), &old_key_pem].concat();
         durable::write(&self.key_path(), &both_keys).map_err(IdentityError::Write)?;
         durable::write(&self.chain_path(), certificates_to_pem(&credentials.chain).as_bytes())

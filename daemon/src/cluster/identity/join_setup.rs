@@ -99,8 +99,9 @@ impl JoinPrerequisites {
         self.run_detached(async move { run_pending_setup(&mut *pending.lock().await).await }).await
     }
 
-    /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet. A node with certificate files
-    /// gets its CA only for a join token, like static peers, because the CA changes which nodes it admits.
+    /// Creates the CA of the cluster if it has none, because secrets cannot be sealed without it. This does not let other nodes join yet.
+    /// Does nothing if the setup is complete, or if this node has static peers or certificate files and no join token yet. Such a node gets
+    /// its CA only for a join token, because the CA changes which nodes it admits.
     pub async fn ensure_ca(&self) -> Result<(), JoinPrerequisitesError> {
         let pending = Arc::clone(&self.pending);
         self.run_detached(async move {
@@ -123,6 +124,8 @@ impl JoinPrerequisites {
     }
 }
 
+/// Creates a CA, unless this node has a certificate of one. Without such a certificate, a node that has other members and no static peers
+/// has lost its identity, which is an error.
 async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrerequisitesError> {
     if ca.tls().own_cert().is_some() {
         return Ok(());
@@ -163,7 +166,8 @@ async fn run_pending_setup(pending: &mut Option<JoinPrerequisitesDeps>) -> Resul
 }
 
 impl PeerPort {
-    /// Opens the port unless it is open already. Returns the new listener, if any, and the address of the port.
+    /// Opens the port, unless it is open already or has an inherited listener. Returns the new listener, if any, and the address of the
+    /// port.
     fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinPrerequisitesError> {
         let (listen, inherited_listener) = match self {
             PeerPort::Open(local_address) => return Ok((None, *local_address)),

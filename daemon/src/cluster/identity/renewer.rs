@@ -111,7 +111,7 @@ impl CertificateRenewer {
             Ok(None) => self.publish_initial_ca().await,
             Err(error) => self.log_error(&error),
         }
-        // The certificate that the operator has to renew matters more.
+        // With certificate files, the metrics show the expiry of those instead, because the operator has to renew them.
         if self.ca.tls().file_config().is_none() {
             self.metrics.set_expiries(&self.expiries());
         }
@@ -149,6 +149,7 @@ impl CertificateRenewer {
         }
     }
 
+    /// Removes the file with the CA record of a new cluster, now that the replicated state has a record.
     fn clean_up_pending_ca(&mut self, stored: &StoredCa) {
         match self.files.load_pending_ca() {
             Ok(None) => {}
@@ -242,7 +243,7 @@ impl CertificateRenewer {
         }
         let timing = RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor };
         let due = renewal_urgency(&own_cert, record, timing);
-        let needs_renewal = due != RenewalDue::No || self.cert_lacks_host_names(&own_cert);
+        let needs_renewal = due != RenewalDue::No || self.record_missing_host_names(&own_cert);
         if !needs_renewal {
             return;
         }
@@ -273,6 +274,7 @@ impl CertificateRenewer {
         tracing::info!(valid_until = crate::tls::format_date(validity.not_after_ms), "certificate renewed");
     }
 
+    /// Counts a failed renewal, and sets the time of the next attempt. A repeated error is not logged again.
     fn schedule_retry(&mut self, error: &RenewError) {
         self.metrics.count_renewal(false);
         self.last_requested_host_names.clear();
@@ -286,12 +288,14 @@ impl CertificateRenewer {
         }
     }
 
-    /// Gives a static peer its proof of membership, once it has the sealing key. The leader replaces a CA whose key no member has.
+    /// Lets a static peer issue its own first certificate, which proves its membership. That needs the sealing key. A leader without the
+    /// key replaces the CA if no other member has the key either.
     async fn issue_first_certificate(&mut self, record: &CaRecord) {
         if !self.ca.tls().lacks_join_tokens() {
             return;
         }
-        if self.ca.sealing_key(record.active().sealing_key_id).is_err() {
+        let lacks_sealing_key = self.ca.sealing_key(record.active().sealing_key_id).is_err();
+        if lacks_sealing_key {
             if self.ca.consensus().leader_contact().is_leader
                 && let Err(error) = self.ca.create_record_unless_usable().await
             {
@@ -305,9 +309,9 @@ impl CertificateRenewer {
         }
     }
 
-    /// Returns whether this node's certificate lacks the addresses that clients use. A new certificate is requested only once for the
-    /// same addresses.
-    fn cert_lacks_host_names(&mut self, own: &CertInfo) -> bool {
+    /// Returns whether a new certificate is needed because this node's own lacks a host name that clients use. If so, the names are
+    /// recorded, so that a certificate is requested only once for the same names.
+    fn record_missing_host_names(&mut self, own: &CertInfo) -> bool {
         let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
@@ -401,14 +405,17 @@ struct RenewalTiming {
     jitter_factor: f64,
 }
 
+/// Decides whether to renew a certificate. That is urgent in the last tenth of its life, or if it is not valid now. It is due in about the
+/// last third, or if the active CA has not signed it.
 fn renewal_urgency(
     own: &CertInfo,
     record: &CaRecord,
-    RenewalTiming { now_ms, lifetime, jitter_factor }: RenewalTiming,
+    RenewalTiming { now_ms, lifetime: configured_lifetime, jitter_factor }: RenewalTiming,
 ) -> RenewalDue {
     let Validity { not_before_ms, not_after_ms } = own.validity;
     // Leaders of earlier releases date certificates back less. For their certificates, the whole length is the life.
-    let lifetime = ca::lifetime_of(own.validity).max(own.validity.length().min(lifetime));
+    let lifetime_if_not_backdated = own.validity.length().min(configured_lifetime);
+    let lifetime = ca::lifetime_of(own.validity).max(lifetime_if_not_backdated);
     let time_left = Duration::from_millis(not_after_ms.saturating_sub(now_ms));
     if time_left < lifetime / 10 || now_ms < not_before_ms {
         return RenewalDue::Urgent;

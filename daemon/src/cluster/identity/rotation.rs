@@ -80,11 +80,13 @@ impl ClusterCa {
     }
 }
 
-/// Returns whether the cluster would lack the key of its CA without this member, as far as the others answer.
+/// Returns whether the remaining members would lack the sealing key of the active CA without the member with this id. If that member does
+/// not answer, it counts as having the key. Any other member that does not answer counts as lacking it.
 pub async fn needs_sealing_key_of(ca: &ClusterCa, node_id: u64) -> bool {
     let Ok(Some(stored)) = ca.read_record() else { return false };
     let active = stored.record.active();
-    if ca.consensus().identity().node_id != node_id && ca.sealing_key(active.sealing_key_id).is_ok() {
+    let does_this_node_stay = ca.consensus().identity().node_id != node_id;
+    if does_this_node_stay && ca.sealing_key(active.sealing_key_id).is_ok() {
         return false;
     }
     let (leaving, others): (Vec<_>, Vec<_>) =
@@ -94,6 +96,8 @@ pub async fn needs_sealing_key_of(ca: &ClusterCa, node_id: u64) -> bool {
     may_have_key && do_others_lack_key
 }
 
+/// Decides how a rotation continues. The next CA is activated when all members are ready for it, and given up if none has its sealing key.
+/// The retiring CA is removed when all members use the active one.
 fn next_step(record: &CaRecord, members: &[MemberTrustReport]) -> Step {
     if let Some(next) = record.in_stage(RotationStage::Next) {
         let have_all_answered = members.iter().all(|member| member.state.is_ok());

@@ -44,7 +44,7 @@ impl SecretSealer {
         self.0.tls().lacks_join_tokens()
     }
 
-    /// Seals a secret. The same `purpose` is required to open it.
+    /// Seals a secret with the newest data key. The same `purpose` is required to open it.
     pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
         for _ in 0..SEAL_ATTEMPTS_MAX {
             let data_keys = self.read_data_keys()?;
@@ -55,6 +55,7 @@ impl SecretSealer {
                 sealed.raw(&data_key.seal(secret, purpose)?);
                 return Ok(sealed.into_vec());
             }
+            // There is no data key yet. The next attempt uses the one that this node, or a faster one, creates now.
             match self.reseal_and_add_data_key(&data_keys).await {
                 Ok(()) | Err(ClusterCaError::ConcurrentChange) => {}
                 Err(error) => return Err(error),
@@ -115,7 +116,7 @@ impl SecretSealer {
                 let fresh = new_data_key(self.cluster_id(), newest.number + 1, &self.active_sealing_key()?)?;
                 self.write_data_keys(vec![fresh], data_keys.index).await
             }
-            renewed => renewed,
+            outcome => outcome,
         }
     }
 

@@ -13,12 +13,14 @@ const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ClusterCa {
-    /// Returns when the servers of a cluster of static peers can admit hosts with tokens. It is safe to repeat this.
+    /// Creates a CA for a cluster of static peers if it needs one, and waits until every server has a certificate of it. The servers can
+    /// then admit hosts with tokens. It is safe to repeat this.
     pub async fn enable_join_tokens(&self) -> Result<(), ClusterCaError> {
         self.create_record_unless_usable().await?;
         let deadline = Instant::now() + CERTIFICATES_TIMEOUT;
         loop {
             let states = trust_states(self).await?;
+            // A server without a certificate reports the expiry 0.
             let without_certificate = states.into_iter().find(|(_, state)| state.not_after_ms == 0);
             let Some((name, _)) = without_certificate else { return Ok(()) };
             if Instant::now() >= deadline {

@@ -43,13 +43,14 @@ impl Validator<'_> {
         config
     }
 
+    /// Reports each method in `used` whose required key is not set.
     fn check_methods_configured(&mut self, used: &[String], config: &DiscoveryConfig) {
-        let set = [
+        let required_keys = [
             (Method::Dns, config.dns.is_some(), keys::DISCOVERY_DNS_DOMAIN.path),
             (Method::Static, !config.seeds.is_empty(), keys::DISCOVERY_SEEDS.path),
             (Method::Aws, config.aws.is_some(), keys::DISCOVERY_AWS_TAG_KEY.path),
         ];
-        for (method, is_set, key) in set {
+        for (method, is_set, key) in required_keys {
             let name = method.name();
             if !is_set && used.iter().any(|used| used == name) {
                 let text = format!(

@@ -46,7 +46,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Returns the addresses to listen on. `taken`: those of HTTP and of the peer port.
+    /// Returns the addresses to listen on. `taken`: those of HTTP and of the peer port. A conflict with these is a problem, unless
+    /// `dns.listen` has its default value (`is_default`).
     fn dns_addresses(&mut self, taken: &[SocketAddr], is_default: bool) -> Vec<SocketAddr> {
         let mut listen = self.get(&keys::DNS_LISTEN);
         let is_taken = |address: &SocketAddr| taken.iter().any(|other| have_bind_conflict(*address, *other));

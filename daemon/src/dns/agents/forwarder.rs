@@ -211,7 +211,8 @@ impl QueryHandler for Forwarder {
 }
 
 impl Forwarder {
-    /// Appends the reply to a query if it needs no server. Otherwise returns the request.
+    /// Handles a query that needs no server: an invalid or refused one, or one with a usable stored answer. Its reply, if any, is appended
+    /// to `out`. Returns the request only if the caller has to forward it.
     fn answer_locally(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
         let request = self.admission.admit(query, client, out)?;
         let upstream_status = self.status_for(&request.question);
@@ -235,7 +236,7 @@ impl Forwarder {
         self.reply_or_fallback(request, is_tcp, reply)
     }
 
-    /// Sends a query to a server. Returns `None` if none replies in time.
+    /// Sends a query to a server. Returns its reply, or the stored answer if that is newer; `None`: no usable reply arrives in time.
     async fn forward(&self, request: &Request, query: &[u8], is_tcp: bool, acl_version: u64) -> Option<Vec<u8>> {
         let transport = if is_tcp { "tcp" } else { "udp" };
         let path = format!("/v1/internal/agent/dns?transport={transport}&{}", self.settings_parameters);

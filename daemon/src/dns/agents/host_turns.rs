@@ -20,6 +20,7 @@ impl HostTurns {
         work()
     }
 
+    /// Returns the queue of a host, and creates it if none is in use. Creating one also forgets the unused queues of all hosts.
     fn queue_of(&self, host: &str) -> Rc<Mutex<()>> {
         let mut queues = self.0.borrow_mut();
         if let Some(queue) = queues.get(host).and_then(Weak::upgrade) {

@@ -43,6 +43,8 @@ const RESOLVERS_MAX: usize = 64;
 /// A turn ends after the answer with which it reaches this time or this size.
 const TIME_SLICE_DURATION: Duration = Duration::from_millis(2);
 const TIME_SLICE_BYTES: usize = 64 << 10;
+/// Timers are too coarse for a shorter rest between turns. Short rests add up until they exceed this.
+const REST_DURATION_MIN: Duration = Duration::from_millis(2);
 /// The size of all answers that one host follows. It forwards the queries for further ones.
 const SUBSCRIPTION_BYTES_MAX: usize = 8 << 20;
 /// Pause after a change, so that a service that changes constantly costs little.
@@ -299,18 +301,23 @@ impl Worker {
         }
     }
 
-    /// Does this work after that of the subscriptions that already wait. The thread rests as long as the work has taken.
+    /// Runs `work` in its turn, after the subscriptions that already wait. Each turn is followed by a rest as long as its work has taken,
+    /// so subscriptions use about half of the time of this thread at most.
     async fn run_throttled<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.time_slice_permits.acquire().await.expect("the semaphore is never closed");
-        // Timers are too coarse for shorter rests, so these add up.
-        if self.paused_until.get() > Instant::now() + TIME_SLICE_DURATION {
+        let is_rest_due = self.paused_until.get() > Instant::now() + REST_DURATION_MIN;
+        if is_rest_due {
             sleep_until(self.paused_until.get()).await;
         } else {
             yield_now().await;
         }
         let begun = Instant::now();
         let result = work();
-        self.paused_until.set(self.paused_until.get().max(begun) + begun.elapsed() * 2);
+        let work_time = begun.elapsed();
+        let rest_time = work_time;
+        // A rest that was too short to take is still owed, so this turn counts from the end of that rest.
+        let turn_start = self.paused_until.get().max(begun);
+        self.paused_until.set(turn_start + work_time + rest_time);
         result
     }
 }

@@ -157,7 +157,7 @@ impl SharedAnswers {
         }
     }
 
-    /// Returns the answer that belongs to the last digests of the service.
+    /// Returns the cached answer, if the digest of its instances is still the same as when it was computed.
     fn cached_answer(&self, resolver: &Resolver, question: &Query, selection: &InstanceSelector) -> Option<Answer> {
         let digests = self.digests_by_service.get(&selection.service)?;
         let (digest, content) = self.answers.get(&resolver.config.overrides)?.get(question)?;
@@ -173,7 +173,8 @@ impl SharedAnswers {
 }
 
 impl ServiceDigests {
-    /// Adds everything of the instances of a service on which answers depend.
+    /// Adds each visible instance of a service to the digest of all instances, and to the digests of its tags. The digest of an instance
+    /// covers everything on which answers depend: its rows and its health.
     fn add_instances(mut self, service: &str, view: &View, guard: &AclGuard) -> Result<ServiceDigests, StateError> {
         for instance in view.instances(service)?.iter().filter(|instance| guard.may_see_instance(instance)) {
             let node = &instance.node;
@@ -184,6 +185,7 @@ impl ServiceDigests {
             let instance_digest = hash(&(rows, worst_status(&checks), status_without_drain));
             self.all_instances_digest = hash(&(self.all_instances_digest, instance_digest));
             for tag in service.value.tags.iter().flatten() {
+                // The tag `a.b` also affects the answer for `b`, because a name exists if there is one below it.
                 let suffixes = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
                 for suffix in std::iter::once(*tag).chain(suffixes) {
                     let digest = self.by_tag.entry(suffix.to_ascii_lowercase()).or_default();
@@ -218,7 +220,7 @@ impl AnswerContent {
 }
 
 fn compute_content(resolver: &Resolver, question: &Query, view: &View) -> Result<AnswerContent, ReadError> {
-    // An answer that depends on the host of the client cannot be kept.
+    // No host is named, because all hosts share the answer. One that depends on the host of the client is not cacheable.
     let reply = resolver.reply(question, "", view)?;
     Ok(if reply.memory_bytes() > ANSWER_BYTES_MAX {
         AnswerContent::TooLong

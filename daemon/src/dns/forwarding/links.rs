@@ -79,7 +79,8 @@ impl LinkForwarder {
         }
     }
 
-    /// Returns the complete reply. If the answer is unknown, that is SERVFAIL. `bytes`: the query.
+    /// Completes a deferred reply with the answer of another datacenter. An empty reply is replaced by that answer; an alias gets the
+    /// addresses of its target. If the answer is unknown, the result is SERVFAIL. `bytes`: the query.
     pub(in crate::dns) async fn complete(
         &self,
         consensus: &Consensus,
@@ -133,7 +134,9 @@ impl LinkForwarder {
         out
     }
 
-    /// Returns `None` if the answer is unknown.
+    /// Asks the linked datacenter, or those of a failover. Returns `None` if the answer is unknown.
+    /// A failover prefers, in this order: remote instances that stay, drained local instances, drained remote instances, and the answer
+    /// that there are none.
     async fn ask(&self, consensus: &Consensus, query: ForwardedQuery<'_>, target: &LinkTarget) -> Option<LinkReply> {
         match target {
             LinkTarget::Datacenter(name) => self.ask_datacenter(query, &self.route(consensus, name)?).await,
@@ -191,6 +194,8 @@ impl LinkForwarder {
         Some(LinkReply { message, all_addresses, cached_age: store.age_of_answer(&request.question, &status), grant })
     }
 
+    /// Sends the query to all failover datacenters of a prepared query, and returns the best outcome. Returns `None` if no slot is free, or
+    /// no route to a datacenter is known.
     async fn fail_over(
         &self,
         consensus: &Consensus,

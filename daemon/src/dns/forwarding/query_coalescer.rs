@@ -40,6 +40,7 @@ impl QueryCoalescer {
         Some(reply)
     }
 
+    /// Returns the cell of an equal query that still waits for its reply, or a new cell. Creating one also forgets the unused cells.
     fn join_or_create_cell(&self, key: CoalescingKey) -> Rc<SharedReplyCell> {
         let mut waiting = self.0.borrow_mut();
         if let Some(shared) = waiting.get(&key).and_then(Weak::upgrade).filter(|shared| !shared.initialized()) {

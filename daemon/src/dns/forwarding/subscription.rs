@@ -155,7 +155,8 @@ pub(in crate::dns) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) ->
     Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated, addresses_max })
 }
 
-/// Appends another frame. `reply`: from [`encode_reply`]. `weights`: those of its entries, which need a source.
+/// Appends the frame with the answer to the question with this number. `reply`: from [`encode_reply`]. `weights`: those of its entries;
+/// they are only written after a `source`.
 pub(in crate::dns) fn put_answer(
     out: &mut Vec<u8>,
     number: usize,
@@ -174,7 +175,7 @@ pub(in crate::dns) fn put_answer(
     put_frame(out, frame.into_vec());
 }
 
-/// Decodes another frame.
+/// Decodes a frame of [`put_answer`]. The source and the weights at its end are optional.
 pub(in crate::dns) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
     let question_number = from.usize("number")?;

@@ -67,6 +67,7 @@ impl CredentialsProvider<'_> {
         }
     }
 
+    /// Requests the name of the instance's role from the metadata service, and then the credentials of that role.
     async fn role_credentials(&self) -> Result<Credentials, CredentialsError> {
         const ROLE_CREDENTIALS_PATH: &str = "/latest/meta-data/iam/security-credentials/";
         let token = self.fetch_metadata_token().await?;

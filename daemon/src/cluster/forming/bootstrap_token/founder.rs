@@ -57,6 +57,7 @@ pub async fn until_complete(consensus: &Consensus, state: &BootstrapState, repor
             }
         }
     }
+    // Only the founder still has to record that its token is used.
     let Some(founding) = state.founding(consensus.identity().cluster_id) else { return };
     while let Err(error) = state.mark_used(founding.token.id()) {
         tracing::warn!(error = chain(&error), "cannot record that the cluster is complete");
@@ -64,15 +65,17 @@ pub async fn until_complete(consensus: &Consensus, state: &BootstrapState, repor
     }
 }
 
-/// Marks the cluster as complete if it has its voters. Otherwise describes what is missing. Any member does this, because the leader may run 1.0.0.
+/// Marks the cluster as complete if it has its voters. Returns the reason to wait, or `None` if there is nothing to wait for. Any member
+/// does this, because the leader may run 1.0.0.
 async fn try_complete(consensus: &Consensus) -> Result<Option<String>, OriginError> {
     let Some((origin, index)) = Origin::read(&consensus.state().view()?)? else { return Ok(None) };
     if origin.awaited_voters == 0 {
         return Ok(None);
     }
     let voter_count = consensus.status().members.iter().filter(|member| member.is_voter).count();
-    // With a recovery, an operator has decided to continue without the others.
-    if voter_count < origin.awaited_voters && consensus.identity().epoch == 0 {
+    // With a recovery, an operator has decided to continue without the missing voters.
+    let was_recovered = consensus.identity().epoch != 0;
+    if voter_count < origin.awaited_voters && !was_recovered {
         let awaited = origin.awaited_voters;
         return Ok(Some(format!(
             "its new cluster serves clients when {awaited} nodes have joined, and has {voter_count}; `konsulctl cluster status` \

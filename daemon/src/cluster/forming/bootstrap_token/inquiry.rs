@@ -65,8 +65,8 @@ impl Inquiry {
         }
     }
 
-    /// Only a node with the secret takes part in the election. A member needs no proof, because it may have deleted the token, and a false
-    /// claim can only keep a cluster from forming.
+    /// Returns what a response says about the node that sent it. A waiting node takes part in the election only if it proves the token. A
+    /// member needs no proof, because it may have deleted the token, and a false claim can only keep a cluster from forming.
     fn interpret(&self, response: &Response) -> Contact {
         match InquiryResponse::get(&mut Reader::new(&response.body), "response to an inquiry") {
             Ok(InquiryResponse::Waiting(report)) if response.is_proven => Contact::Waiting(report),
@@ -76,6 +76,7 @@ impl Inquiry {
             Ok(InquiryResponse::TokenUsed) => Contact::TokenUsed,
             Ok(InquiryResponse::OtherCluster) => Contact::OtherCluster,
             Ok(InquiryResponse::UnknownCluster) => Contact::UnknownCluster,
+            // The node may have answered the inquiry like a request to join.
             Err(_) => match EnrolResponse::decode(&response.body) {
                 Ok(decoded) => self.interpret_enrol_response(decoded, response),
                 Err(error) => Contact::Silent(format!("the response from {} is malformed: {error}", response.address)),

@@ -67,6 +67,7 @@ pub async fn form_or_join(
     }
 }
 
+/// Describes this node for the election. Creates its joining key on disk if there is none yet.
 fn participant(me: &NewNodeConfig, node_count: u32) -> Result<Participant, InitOrJoinError> {
     let key = IdentityFiles::in_data_dir(&me.data_dir)
         .load_or_create_joining_key()

@@ -68,6 +68,7 @@ impl BootstrapState {
         let (token, election) = election.as_mut().expect("the election has begun");
         let contacts = election.learned_addresses();
         let state = match election.decide() {
+            // An unchanged vote is not stored again.
             Decision::Vote(vote) if vote == election.vote() => return Ok(TokenState::Voting { vote, contacts }),
             Decision::Vote(vote) => TokenState::Voting { vote, contacts },
             Decision::Join => TokenState::Used { contacts },
@@ -93,10 +94,12 @@ impl BootstrapState {
         }
         let id = received.token_id()?;
         let origin = member.consensus.and_then(find_origin);
+        let is_recorded_as_used = lock(&self.0).file.is_used(id);
         let response = match origin {
-            _ if lock(&self.0).file.is_used(id) => InquiryResponse::TokenUsed,
+            _ if is_recorded_as_used => InquiryResponse::TokenUsed,
             Some(origin) if origin.is_token(id) => InquiryResponse::TokenUsed,
             Some(_) => InquiryResponse::OtherCluster,
+            // Without a known origin, the token in the configuration counts as the one that has formed the cluster.
             None if member.token.is_some_and(|own| own.id() == id) => InquiryResponse::TokenUsed,
             None => InquiryResponse::UnknownCluster,
         };

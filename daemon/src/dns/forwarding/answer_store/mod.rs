@@ -216,23 +216,22 @@ impl AnswerStore {
         AnswerStore { entries: HashMap::new(), bytes_bound: 0, udp_limits, max_stale, acl_version: 0, random }
     }
 
-    /// Counts a query. Returns whether the subscribed questions should now be sent again.
+    /// Records a query. Returns whether the subscribed questions should now be sent again: because this question has just become a repeated
+    /// one, or because it already is one and the permissions may have changed.
     pub(in crate::dns) fn record_query(&mut self, request: &Request, query: &[u8], status: &UpstreamStatus) -> bool {
         let Some(entry) = self.entries.get_mut(&request.question) else {
             self.add(request.question.clone(), query, status.now);
             return false;
         };
         entry.expire_if_unused(status);
-        let is_repeated = !entry.is_unused(status.now);
+        let was_asked_lately = !entry.is_unused(status.now);
         entry.last_asked = status.now;
         if entry.is_repeated {
             return self.acl_version != status.acl_version;
         }
-        if !is_repeated || may_be_prepared_query(&request.question) {
-            return false;
-        }
-        entry.is_repeated = true;
-        true
+        let becomes_repeated = was_asked_lately && !may_be_prepared_query(&request.question);
+        entry.is_repeated = becomes_repeated;
+        becomes_repeated
     }
 
     fn add(&mut self, question: Query, query: &[u8], now: Instant) {
@@ -256,8 +255,8 @@ impl AnswerStore {
         self.bytes_bound += bytes;
     }
 
-    /// Removes the least useful entries until the store is well within its limits. Those without an answer go first, so that unknown
-    /// names displace no answer during an outage.
+    /// Removes the least useful entries outside the subscription until the store is well within its limits. Those without an answer go
+    /// first, so that unknown names displace no answer during an outage. Also makes `bytes_bound` exact.
     fn evict(&mut self) {
         let mut candidates: Vec<_> = self.entries.iter().filter(|(_, entry)| !entry.is_in_last_subscription).collect();
         candidates.sort_by_cached_key(|(_, entry)| (entry.answer.is_some(), entry.is_repeated, entry.last_asked));
@@ -278,8 +277,8 @@ impl AnswerStore {
         }
     }
 
-    /// Returns the reply to a query if no server has to be asked: because one reports the changes of the answer or is about to, or because
-    /// none answers.
+    /// Returns the reply from the stored answer, if no server has to be asked. That is the case while a server reports the changes of the
+    /// answer, for a short time after that has ended, and during an outage.
     pub(in crate::dns) fn reply_without_forwarding(
         &mut self,
         request: &Request,
@@ -372,7 +371,7 @@ impl AnswerStore {
                 return None;
             }
         }
-        let freshness = self.freshness(source, status);
+        let freshness = self.record_source(source, status);
         // A reply that was requested with other permissions is passed on, but not stored.
         if acl_version != status.acl_version {
             return Some(message);
@@ -422,7 +421,9 @@ impl AnswerStore {
         }
     }
 
-    fn freshness(&mut self, source: Option<ServerFreshness>, status: &UpstreamStatus) -> Freshness {
+    /// Adopts the `max_stale` that a server reports in `source`, and returns the freshness of its answer. Without a `source`, the freshness
+    /// is estimated from `status`.
+    fn record_source(&mut self, source: Option<ServerFreshness>, status: &UpstreamStatus) -> Freshness {
         let received_at = status.now;
         let Some(ServerFreshness { state_index, has_leader, since_leader_ms, max_stale_ms }) = source else {
             let has_leader = status.connectivity == Connectivity::ServerWithLeader;
@@ -444,8 +445,9 @@ impl AnswerStore {
         self.acl_version != status.acl_version || self.entries.values().any(|entry| entry.needs_resubscribe(status.now))
     }
 
-    /// Returns the questions whose answers are to be requested, and the request. Until it is answered, no answer is current.
-    /// If too many questions are repeated, the latest ones are chosen, and the others have to be asked again.
+    /// Ends the present subscription, and returns the questions of the next one with the request for them. Until that is answered, no
+    /// answer is current. The repeated questions that were asked last are chosen, up to [`QUESTIONS_MAX`]. A question that is left out has
+    /// to be asked again to count as repeated.
     pub(in crate::dns) fn subscribe(&mut self, status: &UpstreamStatus) -> (Vec<Query>, Vec<u8>) {
         self.unsubscribe(status);
         self.acl_version = status.acl_version;
@@ -482,7 +484,7 @@ impl AnswerStore {
         source: Option<ServerFreshness>,
         status: &UpstreamStatus,
     ) {
-        let freshness = self.freshness(source, status);
+        let freshness = self.record_source(source, status);
         let acl_version = self.acl_version;
         let Some(entry) = self.entries.get_mut(question) else { return };
         let Some(reply) = reply else {
@@ -506,20 +508,20 @@ impl AnswerStore {
 
     /// Records that the server has sent all changes up to this state.
     pub(in crate::dns) fn confirm_up_to_date(&mut self, source: ServerFreshness, status: &UpstreamStatus) {
-        let confirmed = self.freshness(Some(source), status);
+        let confirmed = self.record_source(Some(source), status);
         for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
             let Some(stored) = &mut entry.answer else { continue };
             if confirmed.is_behind(&stored.freshness) {
                 continue;
             }
-            if let SubscriptionState::ServerBehind(reply) =
-                std::mem::replace(&mut entry.subscription, SubscriptionState::On)
-            {
+            let previous = std::mem::replace(&mut entry.subscription, SubscriptionState::On);
+            if let SubscriptionState::ServerBehind(reply) = previous {
+                // The server has caught up, so the answer that it sent earlier applies now.
                 stored.content = AnswerContent::subscribed(*reply);
             }
-            // The state of an answer stays the earliest one that has it. Otherwise the same answer of the next server would seem older.
-            stored.freshness =
-                Freshness { state_index: stored.freshness.state_index.min(confirmed.state_index), ..confirmed };
+            // The answer keeps the earliest index at which it was seen, so that the same answer from the next server does not seem older.
+            let state_index = stored.freshness.state_index.min(confirmed.state_index);
+            stored.freshness = Freshness { state_index, ..confirmed };
         }
     }
 

@@ -286,18 +286,21 @@ impl Election {
         Decision::Vote(Vote { term, stance })
     }
 
-    /// Returns how many nodes have to agree, including this one.
+    /// Returns how many nodes have to agree, including this one: a majority of the nodes that hold the token. More are needed after contact
+    /// with an unknown cluster, or if discovery lists more nodes.
     pub(super) fn votes_needed(&self) -> usize {
         let mut other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
         other_keys.extend(self.old_nodes().map(|(_, node)| node.key));
+        let token_node_count = self.me.node_count;
         // An autoscaling group may start more nodes than the token is for, and two majorities of the token would then be disjoint.
-        let node_count = self.me.node_count.max(other_keys.len() + 1);
+        let node_count = token_node_count.max(other_keys.len() + 1);
         if self.has_met_unknown_cluster {
             // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
-            return self.me.node_count.max(majority(node_count));
+            return token_node_count.max(majority(node_count));
         }
-        // Such nodes may also be cut off. But silent addresses may just be stale, so all nodes of the token are always enough for them.
-        let needed_of_listed = majority(self.listed_node_count()).min(self.me.node_count);
+        // Additional nodes may also be cut off, so that only discovery shows them. But a silent address may just be stale, so the list
+        // never requires more votes than the token has nodes.
+        let needed_of_listed = majority(self.listed_node_count()).min(token_node_count);
         majority(node_count).max(needed_of_listed)
     }
 
@@ -374,9 +377,11 @@ impl Election {
         supporters.count() + old_supporters.count()
     }
 
-    /// Returns whether enough partners are left that do not want a candidate with a lower key. Otherwise this node would split the votes.
+    /// Returns whether this node could get enough votes, from itself and the partners that do not want a candidate with a lower key. A
+    /// candidacy that cannot win would only split the votes.
     fn could_win(&self) -> bool {
-        // A node of 1.0.0 asks only if it reaches a majority of its kind, and never withdraws for a node of this version.
+        // A node of 1.0.0 that wants to form the cluster has precedence: it asks only if it reaches a majority of its kind, and never
+        // withdraws for a node of this version.
         let has_old_rival = self.old_nodes().any(|(address, _)| self.old_requesters.get(address) == Some(&true));
         if has_old_rival || !self.me.may_found {
             return false;
