@@ -92,8 +92,8 @@ async fn report_if_leader_is_known(settings: BackupSettings, context: &Context) 
     Ok(has_leader(context).await? && host_settings::report(settings, context).await?)
 }
 
-/// Returns why the host of the answering node skips this job in this destination, or `None` if it does the job. A host in a cluster that
-/// keeps its own backups always does it. In all other cases, the responsible servers do it, or the leader if there are none.
+/// Returns why the host of the answering node skips this job in this destination, or `None` if it does the job. A host that keeps its own
+/// backups does it whenever it is in a cluster. In all other cases, the responsible servers do it, or the leader if there are none.
 pub(crate) async fn skip_reason(
     job: BackupOperation,
     target: &BackupLocation,

@@ -186,7 +186,8 @@ pub(super) async fn decide_for_host(context: &Context) -> anyhow::Result<Restart
     }
 }
 
-/// Decides whether this node may restart. With `--hand-over`, it also takes the restart lock if other nodes may restart too.
+/// Decides whether this node may restart. With `--hand-over`, a node that may restart also takes the restart lock, if the restart of
+/// another node would affect it.
 async fn decide_and_take_lock(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide_for_host(context).await?;
     let needs_restart_lock = args.hand_over && verdict.can_restart && verdict.others_may_restart;

@@ -83,7 +83,7 @@ impl RetryState {
     }
 
     /// Records a failed attempt, and returns whether to give up this message: after a permanent failure, or too many timeouts. Any failure
-    /// but a permanent one begins a pause, which doubles each time up to a limit, or is as long as the receiver requests.
+    /// but a permanent one begins a pause, which doubles each time up to a limit, and is at least as long as the receiver requests.
     pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
         let mut retry_delay =
             self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));

@@ -148,7 +148,7 @@ impl AclGuard {
         if !permissions.watched {
             return AclGuard::from_agent_permissions(permissions);
         }
-        // In watch mode the server sets `open` only for older hosts. This host ignores it, so that it notices missing permissions.
+        // In watch mode the server always sets `open`, which older hosts need. This host ignores it, to notice missing permissions.
         let enforced = AgentEnforcedPermissions { open: false, ..permissions.clone() };
         let mut guard = AclGuard::from_agent_permissions(&enforced);
         if let Some(enforcement) = &mut guard.0 {

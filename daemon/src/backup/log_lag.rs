@@ -44,7 +44,7 @@ pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, cl
     }
 }
 
-/// Records a failure of the job that archives the log, if this node is expected to run that job.
+/// Records a failure of the job that archives the log, if this node is expected to run that job and no such failure of it is known yet.
 async fn record_silence(consensus: &Consensus, now_ms: u64) -> Result<(), ReportError> {
     let identity = consensus.identity();
     let status = read_backup_status(&consensus.state().view()?, consensus)?;

@@ -174,14 +174,17 @@ impl DefinitionRegistrar {
             let outcomes = join_all(batch.iter().map(|(_, definition)| self.write_service(definition, rows))).await;
             for ((id, _), outcome) in batch.iter().zip(outcomes) {
                 let outcome = outcome?;
-                // The create index of a written service is unknown until the next pass reads it back.
-                let create_index = if let Outcome::Unchanged = outcome { rows.create_index(id) } else { None };
-                if self.record_outcome(format!("service {id}"), &outcome) {
-                    self.create_index_by_service.insert((*id).clone(), create_index);
-                }
-                if let Outcome::Written = outcome {
-                    writes += 1;
-                }
+                self.record_outcome(format!("service {id}"), &outcome);
+                let create_index = match outcome {
+                    Outcome::Refused(_) => continue,
+                    Outcome::Unchanged => rows.create_index(id),
+                    Outcome::Written => {
+                        writes += 1;
+                        // Unknown until the next pass reads it back.
+                        None
+                    }
+                };
+                self.create_index_by_service.insert((*id).clone(), create_index);
             }
         }
         Ok(writes)

@@ -200,7 +200,7 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
     }
 
     /// Returns the address of the listener. For a listener on all addresses, returns the source address of the route to `toward`, or else
-    /// of the route to any host.
+    /// of the route to any host, or else the only address of this host.
     fn advertised_address(
         &self,
         listen: SocketAddr,

@@ -553,7 +553,7 @@ impl Lookup<'_> {
         if !matches!(self.zone.category(name), NameCategory::InOwnDomain(_)) {
             return Ok(Vec::new());
         }
-        // Only addresses are added for a target.
+        // A target is only asked for its addresses, whatever type the client has asked for. The answer may contain further aliases.
         let kind = if kind == RecordType::AAAA { kind } else { RecordType::A };
         let reply = self.answer_with_alias_limit(name, kind, aliases_left)?;
         let owner = OwnerName::name(name);

@@ -93,7 +93,7 @@ struct StartingAgent {
 
 impl AdmittedAgent {
     /// Returns this host as an agent: with its stored identity, or by joining now with a configured token for agents. Returns `None` if it
-    /// has neither, as on a server, or if the cluster does not admit it in time.
+    /// has neither, if it is a member, if an operator has stored a token for this start, or if the cluster does not admit it in time.
     pub async fn load_or_join(config: &Config) -> Result<Option<AdmittedAgent>, NodeError> {
         let data_dir = &config.storage.data_dir;
         if let Some(identity) = AgentIdentity::load(data_dir).map_err(NodeError::agent_identity)? {

@@ -442,9 +442,12 @@ impl Catalog for RemoteCatalog {
             if self.upstream.confirmed_not_cloned().initialized() {
                 return true;
             }
-            // After a crash, the servers need some seconds to rule out a copy.
-            let has_stopped_in_order = !self.ended_processes.is_empty();
-            has_stopped_in_order && timeout(FIRST_RESPONSE_TIMEOUT, self.wait_for_rows()).await.is_ok()
+            let has_previous_process_crashed = self.ended_processes.is_empty();
+            if has_previous_process_crashed {
+                // The servers need some seconds to rule out that this host is a copy.
+                return false;
+            }
+            timeout(FIRST_RESPONSE_TIMEOUT, self.wait_for_rows()).await.is_ok()
         })
     }
 

@@ -96,8 +96,8 @@ async fn watch_handshakes(faults: &LocalFaults, certificates: &CertificateStatus
     }
 }
 
-/// Makes a new handshake with each other member, and returns a fault if any fails. If that affects a majority of the voters, the fault
-/// prevents serving, like an expired certificate.
+/// Makes a new handshake with each other member, and returns a fault if any is refused. Silent members and expired certificates do not
+/// count. If a majority of the voters is affected, the fault prevents serving, as an expired certificate of this node does.
 ///
 /// Open connections outlast a change of the CA. Without new handshakes, a server with outdated files looks healthy until the next election.
 async fn handshake_fault(consensus: &Consensus, pool: &Pool) -> Option<LocalFault> {

@@ -237,12 +237,12 @@ fn explaining_instance<'i, 'f, 'v>(
     instances: &'i [FailingInstance<'f, 'v>],
     is_down: bool,
 ) -> Option<&'i FailingInstance<'f, 'v>> {
-    let mut with_output = instances.iter().filter(|instance| instance.check_output().is_some());
-    let by_own_check = with_output.clone().filter(|instance| !instance.cause.check.is_of_host);
+    let mut failing = instances.iter().filter(|instance| instance.check_output().is_some());
+    let by_own_check = failing.clone().filter(|instance| !instance.cause.check.is_of_host);
     // An instance that runs, or is starting, explains the state of its service better than one that waits for a lock.
     match by_own_check.min_by_key(|instance| instance.state.is_passive()) {
         Some(instance) => Some(instance),
-        None if is_down => with_output.next().or_else(|| instances.first()),
+        None if is_down => failing.next().or_else(|| instances.first()),
         None => None,
     }
 }

@@ -165,7 +165,7 @@ pub(super) async fn run(
 }
 
 /// Waits for the command. With `orphans`, it then stops the processes that the command leaves behind, and waits for them. That wait has a
-/// time limit only if the command has exited by itself and the lock is still held. Cancel safe.
+/// time limit only if the command has ended with an exit code, not by a signal, and the lock is still held. Cancel safe.
 async fn wait_for_end(
     child: &mut Child,
     orphans: Option<&mut Orphans>,

@@ -72,8 +72,8 @@ fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{heading}:\n{lines}\n") }
 }
 
-/// Records the decision to finish, unless an earlier run has done so. Then waits for the hosts, and reports those that have not finished. A
-/// dry run neither decides nor waits for them.
+/// Shows what depends on Consul and records the decision to finish, unless an earlier run has decided. Then waits for the hosts, and
+/// reports those that have not finished. A dry run also asks the hosts for their dependencies, but neither decides nor awaits the finish.
 pub(super) async fn run(args: &FinishArgs, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
     // The first read only waits for a Konsul that is starting. The second one requires the state to exist.

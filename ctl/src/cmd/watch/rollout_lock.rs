@@ -50,7 +50,7 @@ impl Wait {
 
 /// Returns why a standby host lets the active instance apply a change first, or `None` if this host need not wait. A standby cannot test a
 /// change, and the service falls back on its files if the change breaks the active instance. `unhindered_for` is how long the active
-/// instance has been free to take the lock. After `PRECEDENCE_TIME`, it is assumed to have the change.
+/// instance has been free to take the lock. After `PRECEDENCE_TIME`, a ready standby assumes that it has the change.
 fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered_for: Duration) -> Option<Wait> {
     let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|it| it.node.node.eq_ignore_ascii_case(host));
     // Each check is judged by itself, so that a maintenance does not hide that an instance is passive.
@@ -229,7 +229,8 @@ impl<'c> RolloutLock<'c> {
         Ok(client.send_for_json::<bool>(&request).await.map(drop)?)
     }
 
-    /// Waits until as many instances work on this host as before the restart, which has just ended, and have done so for a while.
+    /// Waits until as many instances work on this host as before the restart, which has just ended, and have done so for a while. After
+    /// [`RECOVERY_TIME`] without them, it reports the change as unapplied, and keeps waiting.
     pub(super) async fn wait_until_working(&self, held: HeldLock) -> anyhow::Result<()> {
         if held.working_before == 0 {
             return Ok(());
@@ -242,32 +243,34 @@ impl<'c> RolloutLock<'c> {
             let mut own = self.with_retry(async || self.instances().await).await?;
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
             let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
-            working_since =
-                if baseline.is_met(&self.host, &facts) { working_since.or_else(|| Some(Instant::now())) } else { None };
-            match working_since {
-                None if restarted.elapsed() >= RECOVERY_TIME => {
+            if !baseline.is_met(&self.host, &facts) {
+                working_since = None;
+                if restarted.elapsed() >= RECOVERY_TIME {
                     let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
                     unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
                 }
-                // A reload may take effect only after the next probe, so each check gets to run once more.
-                Some(since) if since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME => {
-                    if baseline.is_met(&self.host, &self.facts_since_restart(&own, restarted).await?) {
-                        return Ok(());
-                    }
-                    if !has_noted {
-                        has_noted = true;
-                        let note = format!("waiting until each check of {} succeeds again", self.service);
-                        self.context.output.note(&note);
-                    }
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let since = *working_since.get_or_insert_with(Instant::now);
+            // A reload may take effect only after the next probe, so each check gets to run once more.
+            let has_settled = since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME;
+            if has_settled {
+                let facts_since_restart = self.facts_since_restart(&own, restarted).await?;
+                if baseline.is_met(&self.host, &facts_since_restart) {
+                    return Ok(());
                 }
-                Some(_) | None => {}
+                if !has_noted {
+                    has_noted = true;
+                    self.context.output.note(&format!("waiting until each check of {} succeeds again", self.service));
+                }
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the facts of this host's instances. An instance counts as failing if its check results since the restart are critical. The
-    /// status in the catalog is not enough, because a threshold or a TTL keeps the status from before the restart.
+    /// Returns the facts of this host's instances. Except for a standby, an instance counts as failing if a check is critical or has not
+    /// succeeded since the restart. The status in the catalog is not enough, because a threshold or a TTL keeps the one from before.
     async fn facts_since_restart<'i>(
         &self,
         own: &'i [Instance],

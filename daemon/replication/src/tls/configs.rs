@@ -158,7 +158,8 @@ impl Sources {
         verifier.map_err(|source| TlsError::BuildClientVerifier { path: path(), source })
     }
 
-    /// Returns the identity that this node's certificate names. A certificate without one must have the node's name as a DNS name.
+    /// Returns the identity that the URI in this node's certificate names. Only a host that joins with a token may have its name as a DNS
+    /// name instead.
     fn identity_in(&self, own: &TlsCredentials) -> Result<CertIdentity, TlsError> {
         let path = || self.config.cert_file.clone();
         let leaf = own.chain.first().ok_or_else(|| TlsError::NoNodeName { path: path() })?;

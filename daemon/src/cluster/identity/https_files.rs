@@ -41,7 +41,8 @@ pub async fn watch_https_files(ports: Vec<ApiServerTls>, metrics: Metrics, fault
     }
 }
 
-/// Reloads the files of all ports if that is due, and returns the updated watch. The first port uses the files of all ports.
+/// Reloads the files of all ports if that is due, and returns the updated watch. Only the files of the first port are watched, because
+/// they include those of the other ports.
 fn poll(ports: &[ApiServerTls], mut watch: FileWatch) -> FileWatch {
     let stamp = FileStamp::of(ports[0].paths());
     if watch.is_due(&stamp) {

@@ -100,8 +100,8 @@ impl JoinPrerequisites {
     }
 
     /// Creates the CA of the cluster if it has none, because secrets cannot be sealed without it. This does not let other nodes join yet.
-    /// Does nothing if the setup is complete, or if this node has static peers or certificate files and no join token yet. Such a node gets
-    /// its CA only for a join token, because the CA changes which nodes it admits.
+    /// Does nothing if the setup is complete, or if this node has certificate files and uses neither `init` nor `join`. Like static peers,
+    /// such a node gets its CA only for a join token, because the CA changes which nodes it admits.
     pub async fn ensure_ca(&self) -> Result<(), JoinPrerequisitesError> {
         let pending = Arc::clone(&self.pending);
         self.run_detached(async move {
@@ -124,8 +124,8 @@ impl JoinPrerequisites {
     }
 }
 
-/// Creates a CA, unless this node has a certificate of one. Without such a certificate, a node that has other members and no static peers
-/// has lost its identity, which is an error.
+/// Creates the CA of the cluster, unless this node has a certificate of it. A node that has other members but no such certificate has lost
+/// its identity, which is an error. The exception is a node with certificate files that gets its CA only for a join token.
 async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrerequisitesError> {
     if ca.tls().own_cert().is_some() {
         return Ok(());

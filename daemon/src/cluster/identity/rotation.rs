@@ -80,8 +80,8 @@ impl ClusterCa {
     }
 }
 
-/// Returns whether the remaining members would lack the sealing key of the active CA without the member with this id. If that member does
-/// not answer, it counts as having the key. Any other member that does not answer counts as lacking it.
+/// Returns whether the member with this id is the only one of several that has the sealing key of the active CA. If that member does not
+/// answer, it counts as having the key. Any other member that does not answer counts as lacking it.
 pub async fn needs_sealing_key_of(ca: &ClusterCa, node_id: u64) -> bool {
     let Ok(Some(stored)) = ca.read_record() else { return false };
     let active = stored.record.active();

@@ -12,7 +12,7 @@ const SCOPE_PARAMETERS: [&str; 7] = ["ns", "authmethod-ns", "partition", "peer",
 const SCOPE_HEADERS: [(&str, &str); 2] =
     [("x-consul-namespace", "X-Consul-Namespace"), ("x-consul-partition", "X-Consul-Partition")];
 
-/// Refuses a request whose parameters or headers name a scope, such as a namespace or a partition, other than `default`.
+/// Refuses a request whose parameters or headers name a scope, such as a namespace or a partition, other than `default` or `_all`.
 pub(super) fn require_default_scope(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), ApiError> {
     let parameters = SCOPE_PARAMETERS
         .iter()

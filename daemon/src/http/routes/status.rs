@@ -19,7 +19,7 @@ pub(crate) const ROUTES: &[Route] = &[
 fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     let address = match consensus.leader() {
-        // Agents choose their server by this response, so a server that is stalled or cannot serve reports no leader to them.
+        // Agents choose their server by this response, so a server that is outpaced reports no leader to them.
         Some(_) if request.client.is_proxy() && raft::is_outpaced(consensus) => String::new(),
         Some(leader) => leader.info.peer_or_client_address().to_owned(),
         None => String::new(),

@@ -69,7 +69,7 @@ fn reconcile_name_and_id(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> R
     if node.id.is_empty() || known.as_ref().is_some_and(|known| known.value.id.eq_ignore_ascii_case(node.id)) {
         return Ok(Ok(()));
     }
-    // A host with another id may have this name.
+    // If a host with another id has this name, it keeps the name while it is alive.
     if let Some(Row { value: known, .. }) = known.filter(|known| !known.value.id.is_empty()) {
         let serf = rows::get::<Check<'_>>(&w.tables, &w.txn, CHECKS, &rows::key(&[known.name, SERF_HEALTH]))?;
         if serf.is_some_and(|serf| serf.value.status != CheckStatus::Critical) {

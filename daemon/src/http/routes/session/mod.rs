@@ -127,11 +127,12 @@ async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult
     Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
-/// Renews a session and returns it. The current state authorizes the request, unless this node is behind and its old state does so first.
+/// Renews a session and returns it.
 async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.path_param("Missing session")?;
     let id = id::parse_in_path(given);
     let consensus = &context.cluster.consensus;
+    // A node that is behind may wait long for the current state. Its old state may allow the renewal meanwhile, but never refuses it.
     let authorize_in_current_state =
         async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
     let session = tokio::select! {
@@ -139,13 +140,15 @@ async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         session = authorize_in_current_state => session?,
         Some(session) = authorize_renewal_while_behind(context, request, id) => Some(session),
     };
-    // A session without a TTL needs no renewal. `renew` returns false if the session has ended in the meantime.
-    if let Some(RenewableSession { session, has_ttl }) = session
-        && (!has_ttl || consensus.session_renewer().renew(id).await?)
-    {
-        return Ok(request.respond_json(&[session]));
+    let not_found = || ApiError::not_found(format!("Session id '{}' not found", String::from_utf8_lossy(given)));
+    let RenewableSession { session, has_ttl } = session.ok_or_else(not_found)?;
+    if has_ttl {
+        let still_exists = consensus.session_renewer().renew(id).await?;
+        if !still_exists {
+            return Err(not_found());
+        }
     }
-    Err(ApiError::not_found(format!("Session id '{}' not found", String::from_utf8_lossy(given))))
+    Ok(request.respond_json(&[session]))
 }
 
 /// A session that the client may renew.

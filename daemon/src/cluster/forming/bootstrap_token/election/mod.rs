@@ -286,8 +286,8 @@ impl Election {
         Decision::Vote(Vote { term, stance })
     }
 
-    /// Returns how many nodes have to agree, including this one: a majority of the nodes that hold the token. More are needed after contact
-    /// with an unknown cluster, or if discovery lists more nodes.
+    /// Returns how many nodes have to agree, including this one: a majority of the number that the token is for. More may be needed if more
+    /// nodes have answered, if discovery lists more, or after contact with an unknown cluster.
     pub(super) fn votes_needed(&self) -> usize {
         let mut other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
         other_keys.extend(self.old_nodes().map(|(_, node)| node.key));
