@@ -117,6 +117,9 @@ fn a_node_removed_while_running_stops_and_stays_stopped() {
     // The id remains known as removed, but the name no longer belongs to a member.
     assert!(expect_ok(&request_change(other, "remove", &format!("{{\"node\":\"{id}\"}}"))).already);
     assert!(
+        error_text(&request_change(other, "promote", &format!("{{\"node\":\"{id}\"}}")), 404).contains("no member")
+    );
+    assert!(
         error_text(&request_change(other, "remove", &format!("{{\"node\":\"{}\"}}", gone.name)), 404)
             .contains("no member")
     );
