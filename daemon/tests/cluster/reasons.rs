@@ -107,6 +107,10 @@ fn reworded_refusals_lead_to_the_same_retries_exit_codes_and_hints_through_an_ag
 
     let line = "kv put private x --datacenter dc2";
     Case { line, reason: "link-policy", hint: "`konsulctl cluster link-policy`", ..failure }.check_at(agent);
+    let refused = send_as(agent, "", "PUT /v1/txn?dc=dc2", r#"[{"KV": {"Verb": "set", "Key": "private"}}]"#);
+    assert_eq!((refused.status, refused.header(REASON)), (409, Some("link-policy")), "{refused}");
+    dc2.server().kill9();
+    wait_reason(agent, "/v1/catalog/nodes?dc=dc2", "link-down");
 
     dc1.run("kv put vault/a secret");
     dc1.run("kv forget vault/ --recurse --always");

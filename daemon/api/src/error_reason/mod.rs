@@ -21,6 +21,8 @@ pub enum ErrorReason {
     MissingPermission,
     /// The policy of a link lacks that permission.
     LinkPolicy,
+    /// The other datacenter does not answer, has no leader, or has ended the link.
+    LinkDown,
     /// The history cannot keep the old values of a change with `?undoable`.
     NotUndoable,
     /// A transaction cannot lock a key, because another session holds it.
@@ -31,7 +33,7 @@ pub enum ErrorReason {
 
 impl ErrorReason {
     /// Every reason.
-    pub const ALL: [ErrorReason; 11] = [
+    pub const ALL: [ErrorReason; 12] = [
         Self::NoLeader,
         Self::AgentCutOff,
         Self::OutcomeUnknown,
@@ -40,6 +42,7 @@ impl ErrorReason {
         Self::UnknownToken,
         Self::MissingPermission,
         Self::LinkPolicy,
+        Self::LinkDown,
         Self::NotUndoable,
         Self::LockHeld,
         Self::LockDelay,
@@ -56,6 +59,7 @@ impl ErrorReason {
             Self::UnknownToken => "unknown-token",
             Self::MissingPermission => "missing-permission",
             Self::LinkPolicy => "link-policy",
+            Self::LinkDown => "link-down",
             Self::NotUndoable => "not-undoable",
             Self::LockHeld => "lock-held",
             Self::LockDelay => "lock-delay",

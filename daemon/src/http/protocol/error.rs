@@ -318,6 +318,17 @@ impl ApiError {
         self.with_reason(reason)
     }
 
+    /// Adds the headers with the reason and the missing permission.
+    pub(crate) fn add_reason_headers(&self, headers: &mut hyper::HeaderMap) {
+        reason::add_header(headers, self.reason());
+        if let ApiError::Denied(denied) = self {
+            headers.insert(name::MISSING_PERMISSION, headers::text_value(&denied.missing.to_string()));
+        }
+        if let ApiError::DeniedByServer { missing_permission: Some(missing), .. } = self {
+            headers.insert(name::MISSING_PERMISSION, headers::text_value(missing));
+        }
+    }
+
     /// Returns the reason by which programs decide.
     fn reason(&self) -> Option<ErrorReason> {
         match self {
@@ -325,6 +336,7 @@ impl ApiError {
             ApiError::UnknownToken => Some(ErrorReason::UnknownToken),
             ApiError::NoServerReachable { .. } => Some(ErrorReason::AgentCutOff),
             ApiError::NotQueued { .. } => Some(ErrorReason::NoLeader),
+            ApiError::LinkDown(_) => Some(ErrorReason::LinkDown),
             ApiError::Denied(error) => reason_of(error),
             ApiError::Read(error) => reason_of(error),
             ApiError::Propose(error) => reason_of(error),
@@ -338,7 +350,6 @@ impl ApiError {
             | ApiError::AclsDisabled
             | ApiError::NotLeader { .. }
             | ApiError::UnknownAgent
-            | ApiError::LinkDown(_)
             | ApiError::ReadBody { .. }
             | ApiError::TempFileIo { .. }
             | ApiError::Unexpected { .. }
@@ -494,7 +505,7 @@ impl ApiError {
         if let Some(content_type) = content_type {
             headers.insert(CONTENT_TYPE, content_type);
         }
-        reason::add_header(headers, self.reason());
+        self.add_reason_headers(headers);
         if let Some(seconds) = self.retry_after_s() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
@@ -505,12 +516,6 @@ impl ApiError {
         }
         if self.may_retry_on_other_node() {
             headers.insert(name::REQUEST_UNPROCESSED, value::TRUE);
-        }
-        if let ApiError::Denied(denied) = self {
-            headers.insert(name::MISSING_PERMISSION, headers::text_value(&denied.missing.to_string()));
-        }
-        if let ApiError::DeniedByServer { missing_permission: Some(missing), .. } = self {
-            headers.insert(name::MISSING_PERMISSION, headers::text_value(missing));
         }
         if let ApiError::MethodNotAllowed { allowed_methods, .. } = self {
             headers.insert(ALLOW, headers::text_value(allowed_methods));

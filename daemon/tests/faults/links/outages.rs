@@ -1,6 +1,6 @@
 //! What the clients of a link get while the other datacenter is lost, or while an instance is about to stop.
 
-use crate::support::agents::{addresses, register};
+use crate::support::agents::{addresses, join, register, token_of};
 use crate::support::datacenters::{Datacenter, hosts, ok, wait_addresses};
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, ctl, konsulctl, send_as, wait_until};
@@ -86,6 +86,19 @@ fn the_addresses_of_a_lost_datacenter_keep_their_weights_also_if_each_reply_has_
     dc1.server().kill9();
     wait_addresses(dc1.agent.unwrap(), REMOTE_NAME, &["192.0.2.9"]);
     assert_weighted(dc1.agent.unwrap());
+}
+
+#[test]
+fn an_agent_does_not_revive_an_instance_whose_failure_its_server_has_seen() {
+    let cluster = hosts(Options { nodes: 4, ..Options::default() });
+    let (dc1, dc2) = linked(&cluster);
+    let (agent, other_agent) = (dc1.agent.unwrap(), &cluster.nodes[3]);
+    join(other_agent, &token_of(dc1.server()));
+    wait_addresses(agent, REMOTE_NAME, &["192.0.2.2"]);
+    dc2.register("web", "192.0.2.2", "critical");
+    wait_addresses(other_agent, REMOTE_NAME, &[]);
+    lose(&dc1, &dc2);
+    assert_eq!(addresses(agent, REMOTE_NAME), Err("SERVFAIL".to_owned()));
 }
 
 #[test]

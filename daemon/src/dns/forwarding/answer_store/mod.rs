@@ -150,6 +150,10 @@ impl AnswerContent {
         Some(out)
     }
 
+    fn is_truncated(&self) -> bool {
+        matches!(self, AnswerContent::Forwarded(message) if is_truncated(message))
+    }
+
     fn memory_bytes(&self) -> usize {
         match self {
             AnswerContent::Subscribed(reply, _) | AnswerContent::ForwardedAddresses(reply) => reply.memory_bytes(),
@@ -341,6 +345,12 @@ impl AnswerStore {
         }
     }
 
+    /// Returns whether the last forwarded reply said that the name does not exist.
+    pub(in crate::dns) fn is_last_reply_name_error(&self, question: &Query) -> bool {
+        let answer = self.entries.get(question).and_then(|entry| entry.answer.as_ref());
+        answer.is_some_and(|answer| matches!(&answer.content, AnswerContent::Forwarded(last) if is_name_error(last)))
+    }
+
     pub(in crate::dns) fn age_of_answer(&self, question: &Query, status: &UpstreamStatus) -> Option<Duration> {
         self.entries.get(question)?.age(status)
     }
@@ -381,16 +391,22 @@ impl AnswerStore {
         let is_subscribed = entry.is_subscribed();
         if let Some(stored) = entry.answer(acl_version) {
             let is_known = !matches!(stored.content, AnswerContent::Outdated);
-            if (is_subscribed && is_known) || freshness.is_behind(&stored.freshness) {
+            let is_partial = all_addresses.is_none() && is_truncated(&message);
+            let completes_stored = !is_partial && stored.content.is_truncated();
+            if (is_subscribed && is_known) || (freshness.is_behind(&stored.freshness) && !completes_stored) {
                 let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
                 return stored.content.reply(request, transport, &mut self.random);
             }
-            let is_same_state =
-                freshness.state_index.is_some() && freshness.state_index == stored.freshness.state_index;
-            // A truncated reply from the same state confirms the stored answer, which may be more complete.
-            if is_same_state && is_known && is_truncated(&message) {
-                stored.freshness = freshness;
-                return Some(message);
+            // Unless a truncated reply is known to come from another state, the stored answer stays, because it may be more complete.
+            if is_known && is_partial {
+                match freshness.state_index {
+                    None => return Some(message),
+                    index if index == stored.freshness.state_index => {
+                        stored.freshness = freshness;
+                        return Some(message);
+                    }
+                    Some(_) => {}
+                }
             }
         }
         let content = match all_addresses {

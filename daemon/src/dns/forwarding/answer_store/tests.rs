@@ -482,3 +482,22 @@ fn a_name_that_has_ceased_to_exist_does_not_return_with_another_type_in_an_outag
     agent.forward(source(5));
     assert!(!agent.store.has_fallback(&other_type.question));
 }
+
+#[test]
+fn a_truncated_reply_from_the_cache_of_a_server_does_not_shorten_the_answer() {
+    let entries = (1..=10).map(|number| Records::from_record(record(OwnerName::Question, address(number)))).collect();
+    let reply = Reply { entries, ..Reply::empty(ResponseCode::NoError) };
+    let mut agent = Agent::new();
+    agent.count(WEB);
+    // The ages are rounded, so each reply may seem older or newer than the one before it.
+    for (transport, age_ms) in
+        [(UDP, 100), (TransportLimits::UNLIMITED, 101), (UDP, 99), (TransportLimits::UNLIMITED, 102)]
+    {
+        let cached = ServerFreshness { has_leader: false, since_leader_ms: age_ms, ..source(0) };
+        let forwarded =
+            UpstreamReply { message: written(&reply, transport), source: Some(cached), ..UpstreamReply::default() };
+        let is_tcp = matches!(transport, TransportLimits::Tcp { .. });
+        let sent = agent.store.newer_of_stored_and_forwarded(&request(WEB), is_tcp, forwarded, &agent.status);
+        assert_eq!(Message::from_vec(&sent.unwrap()).unwrap().answers.len(), if is_tcp { 10 } else { 3 });
+    }
+}

@@ -27,7 +27,7 @@ use crate::http::routes::catalog::secrets::restore_password;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
-use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, TxnResult, View};
+use konsul_state::{Command, KvWrite, TxnOp, TxnOutcome, TxnResult, View};
 use operation::{Op, OpEnvelope, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,11 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         }
         match propose(context, request, &planned, ops).await {
             Ok(Some(outcome)) => return respond_with(outcome),
-            Err(TxnRefusal::Denied(failures)) => return respond_with(Err(failures)),
+            Err(TxnRefusal::Denied(denied)) => {
+                let mut response = respond_with(Err(denied.failures))?;
+                response.headers_mut().extend(denied.reason_headers);
+                return Ok(response);
+            }
             Err(TxnRefusal::Api(error)) => return Err(error),
             // A concurrent change has prevented the write, so it is tried again.
             Ok(None) => {}
@@ -134,7 +138,7 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
 #[derive(Debug, thiserror::Error)]
 enum TxnRefusal {
     #[error("Permission denied")]
-    Denied(Vec<TxnFailure>),
+    Denied(Box<permissions::DeniedOps>),
     #[error(transparent)]
     Api(#[from] ApiError),
 }
@@ -170,8 +174,8 @@ async fn propose(
     let _reservation = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
     let authorize_all = |guard: &AclGuard, view: &View| {
-        let failures = permissions::denied_op_failures(guard, view, planned)?;
-        if failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(failures)) }
+        let denied = permissions::denied_ops(guard, view, planned)?;
+        if denied.failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(Box::new(denied))) }
     };
     let proposer = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
@@ -244,11 +248,14 @@ fn respond_from_view(
 ) -> ApiResult {
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let (planned, positions) = permissions::remove_hidden_reads(&guard, planned);
-    let denied = permissions::denied_op_failures(&guard, &view, &planned)?;
+    let denied = permissions::denied_ops(&guard, &view, &planned)?;
     let ops = operation::resolve_get_or_empty(&planned, &view)?;
     let known_leader = context.leader_contact().is_leader_known;
-    let outcome_if_small =
-        if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
+    let outcome_if_small = if denied.failures.is_empty() {
+        view.run_read_only_txn(&ops, PIECE_BYTES)?
+    } else {
+        Some(Err(denied.failures))
+    };
     match outcome_if_small {
         Some(Ok(results)) => {
             let results = visible_results(results, &planned, &ops, &guard);
@@ -257,7 +264,9 @@ fn respond_from_view(
         Some(Err(failures)) => {
             let failures = operation::with_planned_failure_reasons(failures, &planned);
             let failures = permissions::remap_positions(failures, &positions);
-            respond(context, request, &Err(failures), Some(known_leader))
+            let mut response = respond(context, request, &Err(failures), Some(known_leader))?;
+            response.headers_mut().extend(denied.reason_headers);
+            Ok(response)
         }
         None => {
             let document = response::read_only_txn_document(&planned, &view, guard, known_leader, request)?;

@@ -9,29 +9,35 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions;
 use crate::http::routes::kv;
-use hyper::StatusCode;
+use hyper::{HeaderMap, StatusCode};
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Level, Node, Resource, TxnFailure, TxnOp, TxnResult, View};
 
-/// Returns a failure for every operation that the client may not perform.
-pub(super) fn denied_op_failures(
-    guard: &AclGuard,
-    view: &View,
-    planned: &[PlannedOp<'_>],
-) -> Result<Vec<TxnFailure>, ApiError> {
-    let mut failures = Vec::new();
+/// The operations that a client may not perform.
+#[derive(Debug, Default)]
+pub(super) struct DeniedOps {
+    pub(super) failures: Vec<TxnFailure>,
+    /// The headers that name the reason of the first failure.
+    pub(super) reason_headers: HeaderMap,
+}
+
+pub(super) fn denied_ops(guard: &AclGuard, view: &View, planned: &[PlannedOp<'_>]) -> Result<DeniedOps, ApiError> {
+    let mut ops = DeniedOps::default();
     if guard.allows_all() {
-        return Ok(failures);
+        return Ok(ops);
     }
     for (op_index, planned) in (0..).zip(planned) {
         match authorize(guard, view, planned) {
             Ok(()) => {}
             Err(denied) if matches!(denied.status(), StatusCode::FORBIDDEN | StatusCode::CONFLICT) => {
-                failures.push(TxnFailure { op_index, what: denied.to_string() })
+                if ops.failures.is_empty() {
+                    denied.add_reason_headers(&mut ops.reason_headers);
+                }
+                ops.failures.push(TxnFailure { op_index, what: denied.to_string() });
             }
             Err(error) => return Err(error),
         }
     }
-    Ok(failures)
+    Ok(ops)
 }
 
 /// Removes reads of objects that the client may not see, and returns the position of each remaining operation in the request. Such a read
