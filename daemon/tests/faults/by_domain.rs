@@ -121,6 +121,30 @@ fn a_restart_does_not_revive_a_bootstrap_token() {
 }
 
 #[test]
+fn two_nodes_wait_while_two_more_listed_names_have_no_address_and_form_once_the_records_are_right() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = prepare_cluster(Options { nodes: 2, ..Options::default() });
+    let mut server = Dnsmasq::at(Net::test_address());
+    let unresolved = ["n3", "n4"].map(|name| format!("srv-host={SERVICE},{name}.example.test,8300,10,10"));
+    serve_records(&mut server, &[records(1..=2), unresolved.to_vec()].concat());
+    let token = bootstrap_token(3);
+    for node in &cluster.nodes {
+        node.give_credential("join-token", &token);
+        node.start();
+    }
+    for node in &cluster.nodes {
+        node.wait_log(&[
+            "3 nodes with the token",
+            "has 1 of the others; no answer from n3.example.test, n4.example.test",
+        ]);
+    }
+    serve_records(&mut server, &[&records(1..=2), &unresolved[..1]].concat());
+    assert_eq!(cluster.wait_healthy().members.len(), 2);
+}
+
+#[test]
 fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_once_dns_answers() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);

@@ -3,13 +3,13 @@
 //! Records that cannot be used are skipped and logged. A domain without SRV records may have address records instead, if the
 //! configuration sets the port for them.
 
+use super::ListedName;
 use super::method_state::DiscoveryResult;
 use super::resolver::{Resolver, shortest_ttl};
 use futures_util::future::join_all;
 use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::{RData, Record};
 use rand::RngExt;
-use std::net::{IpAddr, SocketAddr};
 
 /// The DNS records to look up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,17 +66,21 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &Resolver) -> Result<
         match lookup {
             Ok(Some((addresses, ttl))) => {
                 result.ttl = result.ttl.min(ttl);
-                result.contact_points.extend(contact_points(&addresses, srv.port));
+                result.names.push(ListedName::resolved(&srv.target, &addresses, srv.port));
             }
-            Ok(None) => result.warnings.push(format!("{name} names {}, which has no address", srv.target)),
+            Ok(None) => {
+                result.names.push(ListedName::unresolved(&srv.target));
+                result.warnings.push(format!("{name} names {}, which has no address", srv.target));
+            }
             Err(source) => {
+                result.names.push(ListedName::unresolved(&srv.target));
                 result.warnings.push(format!("{name} names {}, whose address could not be resolved", srv.target));
                 last_error = Some(DnsError { name: srv.target.clone(), source: Box::new(source) });
             }
         }
     }
     // An error, not an empty answer: the contact points that were found before stay in use.
-    if result.contact_points.is_empty()
+    if !result.has_contact_points()
         && let Some(error) = last_error
     {
         return Err(error);
@@ -100,15 +104,12 @@ async fn domain_addresses(
     let Some(port) = config.port else { return Ok(DiscoveryResult::without_records(no_srv)) };
     match resolver.lookup_addresses(domain).await {
         Ok(Some((addresses, ttl))) => {
-            Ok(DiscoveryResult { contact_points: contact_points(&addresses, port), ..DiscoveryResult::new(ttl) })
+            let names = vec![ListedName::resolved(domain, &addresses, port)];
+            Ok(DiscoveryResult { names, ..DiscoveryResult::new(ttl) })
         }
         Ok(None) => Ok(DiscoveryResult::without_records(format!("{no_srv}, and {} has no address", config.domain))),
         Err(source) => Err(DnsError { name: domain.to_owned(), source: Box::new(source) }),
     }
-}
-
-fn contact_points(addresses: &[IpAddr], port: u16) -> Vec<String> {
-    addresses.iter().map(|address| SocketAddr::new(*address, port).to_string()).collect()
 }
 
 /// Returns the usable records, and adds a warning for each one that leads nowhere.
@@ -224,11 +225,5 @@ mod tests {
                 "_konsul._tcp.x. reports that the service does not exist (its target is the root)"
             ]
         );
-    }
-
-    #[test]
-    fn addresses_of_both_families_make_contact_points() {
-        let found = contact_points(&["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()], 8300);
-        assert_eq!(found, ["127.0.0.1:8300", "[::1]:8300"]);
     }
 }

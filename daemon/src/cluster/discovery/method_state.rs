@@ -1,6 +1,7 @@
 //! The state of one discovery method: its results, when to query it again, and which changes to log. Does no I/O: time and random
 //! numbers are passed in as values.
 
+use super::ListedName;
 use crate::clock::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use std::time::Duration;
 /// The response of one method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DiscoveryResult {
-    /// Contact points as `ip:port`, in the order in which to try them.
-    pub(super) contact_points: Vec<String>,
+    /// The names, in the order in which to try them.
+    pub(super) names: Vec<ListedName>,
     /// How long the response is valid, according to the server.
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
@@ -19,14 +20,18 @@ pub(super) struct DiscoveryResult {
 }
 
 impl DiscoveryResult {
-    /// Returns a result to which contact points and warnings are added.
+    /// Returns a result to which names and warnings are added.
     pub(super) fn new(ttl: Duration) -> DiscoveryResult {
-        DiscoveryResult { contact_points: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
+        DiscoveryResult { names: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
     }
 
     /// Returns the result of a query whose answer had no records. `why` describes both.
     pub(super) fn without_records(why: String) -> DiscoveryResult {
         DiscoveryResult { no_records: Some(why), ..DiscoveryResult::new(Duration::ZERO) }
+    }
+
+    pub(super) fn has_contact_points(&self) -> bool {
+        self.names.iter().any(|listed| !listed.addresses.is_empty())
     }
 }
 
@@ -50,7 +55,7 @@ enum LoggedState {
 /// The state of one method.
 #[derive(Debug)]
 pub(super) struct MethodState {
-    contact_points: Vec<String>,
+    names: Vec<ListedName>,
     warnings: BTreeSet<String>,
     next_query_at: Timestamp,
     /// Number of successive attempts without contact points.
@@ -77,7 +82,7 @@ pub(super) fn backoff(tries: u32, max: Duration, chance: f64) -> Duration {
 impl MethodState {
     pub(super) fn new() -> MethodState {
         MethodState {
-            contact_points: Vec::new(),
+            names: Vec::new(),
             warnings: BTreeSet::new(),
             next_query_at: Timestamp::default(),
             consecutive_failures: 0,
@@ -89,8 +94,12 @@ impl MethodState {
         self.next_query_at <= now
     }
 
-    pub(super) fn contact_points(&self) -> &[String] {
-        &self.contact_points
+    pub(super) fn names(&self) -> &[ListedName] {
+        &self.names
+    }
+
+    pub(super) fn contact_points(&self) -> Vec<String> {
+        self.names.iter().flat_map(|listed| listed.addresses.clone()).collect()
     }
 
     /// Returns why the last attempt failed, if it did.
@@ -116,9 +125,9 @@ impl MethodState {
         now: Timestamp,
         chance: f64,
     ) -> (bool, Vec<String>) {
-        let warnings: BTreeSet<String> = response.warnings.into_iter().collect();
+        let warnings: BTreeSet<String> = response.warnings.iter().cloned().collect();
         let new_warnings = warnings.difference(&self.warnings).cloned().collect();
-        let state = if response.contact_points.is_empty() {
+        let state = if !response.has_contact_points() {
             // The TTL of an empty answer is ignored, because records are added while nodes wait for them.
             self.schedule_retry(now, chance);
             let reasons: Vec<&str> = response.no_records.iter().chain(&warnings).map(String::as_str).collect();
@@ -129,9 +138,9 @@ impl MethodState {
             self.consecutive_failures = 0;
             LoggedState::FoundContacts
         };
-        let is_new = state != self.last_logged || sorted(&self.contact_points) != sorted(&response.contact_points);
+        let is_new = state != self.last_logged || address_set(&self.names) != address_set(&response.names);
         self.warnings = warnings;
-        self.contact_points = response.contact_points;
+        self.names = response.names;
         self.last_logged = state;
         (is_new, new_warnings)
     }
@@ -151,11 +160,9 @@ impl MethodState {
     }
 }
 
-/// Sorts contact points for a comparison, because weights change their order each time.
-fn sorted(points: &[String]) -> Vec<&String> {
-    let mut sorted: Vec<&String> = points.iter().collect();
-    sorted.sort();
-    sorted
+/// Returns the contact points without their order, which weights change each time.
+fn address_set(names: &[ListedName]) -> BTreeSet<&String> {
+    names.iter().flat_map(|listed| &listed.addresses).collect()
 }
 
 #[cfg(test)]
@@ -167,10 +174,9 @@ mod tests {
     }
 
     fn response(points: &[&str], ttl_s: u64, wrong: &[&str]) -> DiscoveryResult {
-        let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         DiscoveryResult {
-            contact_points: owned(points),
-            warnings: owned(wrong),
+            names: points.iter().map(|point| ListedName::of_address((*point).to_owned())).collect(),
+            warnings: wrong.iter().map(|text| (*text).to_owned()).collect(),
             ..DiscoveryResult::new(Duration::from_secs(ttl_s))
         }
     }

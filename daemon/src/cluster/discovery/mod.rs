@@ -7,11 +7,13 @@
 
 mod aws;
 mod dns_srv;
+mod listed_name;
 mod method_state;
 mod resolver;
 mod static_list;
 
 pub use dns_srv::DnsConfig;
+pub use listed_name::{ListedName, without_repeats};
 
 use crate::clock::Clock;
 use crate::metrics::DiscoveryMetrics;
@@ -205,11 +207,16 @@ impl Discovery {
         for source in &self.providers {
             for address in source.state().contact_points() {
                 if seen.insert(address.clone()) {
-                    points.push(ContactPoint { address: address.clone(), source: source.provider.method() });
+                    points.push(ContactPoint { address, source: source.provider.method() });
                 }
             }
         }
         points
+    }
+
+    /// Returns the names behind [`Discovery::cached_contact_points`], and those that have no address.
+    pub fn listed_names(&self) -> Vec<ListedName> {
+        self.providers.iter().flat_map(|source| source.state().names().to_vec()).collect()
     }
 
     /// Returns the methods whose last query failed, each with the reason.

@@ -1,6 +1,7 @@
 //! Finds contact points in a fixed list of `host:port`. Names are resolved each time, because the nodes may
 //! have new addresses.
 
+use super::ListedName;
 use super::method_state::DiscoveryResult;
 use super::resolver::Resolver;
 use futures_util::future::join_all;
@@ -25,38 +26,41 @@ pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<Di
     let lookups = join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await;
     for (seed, lookup) in seeds.iter().zip(lookups) {
         match lookup {
-            Ok(Some((points, ttl))) => {
+            Ok(Some((listed, ttl))) => {
                 response.ttl = response.ttl.min(ttl);
-                response.contact_points.extend(points);
+                response.names.push(listed);
             }
-            Ok(None) => response.warnings.push(format!("the seed {seed} has no address")),
+            Ok(None) => {
+                response.names.push(ListedName::unresolved(seed));
+                response.warnings.push(format!("the seed {seed} has no address"));
+            }
             Err(source) => {
+                response.names.push(ListedName::unresolved(seed));
                 response.warnings.push(format!("the address of the seed {seed} could not be resolved"));
                 last_error = Some(source);
             }
         }
     }
     match last_error {
-        Some(source) if response.contact_points.is_empty() => {
+        Some(source) if !response.has_contact_points() => {
             Err(SeedsError { seeds: seeds.join(", "), source: Box::new(source) })
         }
         Some(_) | None => Ok(response),
     }
 }
 
-/// Returns the `ip:port` addresses of a seed, and how long they are valid; `None`: there is no such host.
+/// Returns a seed with its addresses, and how long they are valid; `None`: there is no such host.
 async fn resolve(
     seed: &str,
     resolver: &Resolver,
-) -> Result<Option<(Vec<String>, Duration)>, hickory_resolver::net::NetError> {
+) -> Result<Option<(ListedName, Duration)>, hickory_resolver::net::NetError> {
     if seed.parse::<SocketAddr>().is_ok() {
-        return Ok(Some((vec![seed.to_owned()], IP_LITERAL_TTL)));
+        return Ok(Some((ListedName::of_address(seed.to_owned()), IP_LITERAL_TTL)));
     }
     let (host, port) = seed.rsplit_once(':').expect("the configuration takes host:port only");
     let port: u16 = port.parse().expect("the configuration takes ports only");
     let Some((addresses, ttl)) = resolver.lookup_addresses(host).await? else { return Ok(None) };
-    let points = addresses.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect();
-    Ok(Some((points, ttl)))
+    Ok(Some((ListedName::resolved(seed, &addresses, port), ttl)))
 }
 
 #[cfg(test)]
@@ -69,7 +73,7 @@ mod tests {
         let nobody = Resolver::new(Some("127.0.0.1:9".parse().unwrap())).unwrap();
         let seeds = ["10.0.0.2:8300".to_owned(), "[fd00::1]:8300".to_owned()];
         let response = discover(&seeds, &nobody).await.unwrap();
-        assert_eq!(response.contact_points, seeds);
+        assert_eq!(response.names, seeds.map(ListedName::of_address));
         assert_eq!((response.ttl, response.warnings.len()), (IP_LITERAL_TTL, 0));
     }
 }

@@ -50,6 +50,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
 const NO_CLUSTER_MESSAGE: &str = "no cluster found yet: waiting for a majority of the peers";
+const NO_FOUNDER_MESSAGE: &str = "no cluster found yet: waiting for the peer that forms it, which is the one with the lowest id \
+     in cluster.peers, or with cluster.form = \"preferred\"";
 const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
      if the cluster has lost its quorum, run `konsulctl recover run` on that server";
 /// How long a promise holds: far longer than a node needs from its first promise to its first entry.
@@ -144,7 +146,11 @@ pub async fn join_or_form(
         if node.may_form_cluster == MayFormCluster::Yes && has_majority && promise.try_grant(&node.name) {
             return (new_founder_identity(node), ReportedDatacenter(None));
         }
-        let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
+        let why = match node.may_form_cluster {
+            _ if promise.is_withheld() => CLUSTER_EXISTS_MESSAGE,
+            MayFormCluster::No => NO_FOUNDER_MESSAGE,
+            MayFormCluster::Yes | MayFormCluster::AsOnlyNode => NO_CLUSTER_MESSAGE,
+        };
         init_or_join_handle.set_busy(why);
         if reported != Some((reached, why)) {
             let may_form = node.may_form_cluster == MayFormCluster::Yes;

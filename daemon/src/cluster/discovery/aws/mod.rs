@@ -7,8 +7,8 @@ mod credentials;
 mod describe_instances;
 mod sign;
 
-use super::AwsConfig;
 use super::method_state::DiscoveryResult;
+use super::{AwsConfig, ListedName};
 use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
 use crate::tls::ServerTrust;
@@ -70,7 +70,7 @@ impl AwsDiscovery {
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
             let page = page_from_reply(&reply).map_err(AwsError::Describe)?;
             for ip in page.addresses {
-                response.contact_points.push(SocketAddr::new(ip, self.config.port).to_string());
+                response.names.push(ListedName::of_address(SocketAddr::new(ip, self.config.port).to_string()));
             }
             response.warnings.extend(page.warnings);
             next_page_token = page.next_token;
@@ -79,8 +79,8 @@ impl AwsDiscovery {
             }
         }
         // EC2 guarantees no order, so the addresses are sorted to stay in the same one.
-        response.contact_points.sort();
-        if response.contact_points.is_empty() && response.warnings.is_empty() {
+        response.names.sort_by(|a, b| a.name.cmp(&b.name));
+        if response.names.is_empty() && response.warnings.is_empty() {
             let value = self.config.tag_value.as_ref().map(|value| format!("={value}")).unwrap_or_default();
             let key = &self.config.tag_key;
             response.no_records = Some(format!("no running EC2 instance in {region} has the tag {key}{value}"));

@@ -2,7 +2,7 @@
 
 use super::election::{Contact, Election, Stance};
 use crate::cluster::enrol::RefusalCode;
-use crate::cluster::server_entry::RoundResults;
+use crate::cluster::server_entry::{RoundResults, describe_failed_discovery};
 
 const UNKNOWN_CLUSTER_MESSAGE: &str = "a server of an existing cluster has answered, so this node forms no new one without all nodes \
      of its token; if that cluster has lost its quorum, run `konsulctl recover run` on that server";
@@ -21,13 +21,13 @@ pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
         };
     }
     round.contact_count = election.contacts().len();
-    for contact in election.contacts().values() {
+    for (address, contact) in election.contacts() {
         match contact {
             Contact::Pending => {}
             Contact::Silent(why) => round.errors.push(why.clone()),
             Contact::Refuses(why) => {
                 round.reached_count += 1;
-                round.refusal = Some((RefusalCode::TryLater, why.clone()));
+                round.refusal = Some((RefusalCode::TryLater, format!("{address} refuses this node: {why}")));
             }
             Contact::Waiting(_)
             | Contact::OldNode(_)
@@ -36,17 +36,30 @@ pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
             | Contact::UnknownCluster => round.reached_count += 1,
         }
     }
-    if round.reached_count == 0 || round.refusal.is_some() {
+    if round.reached_count == 0 {
         return round.summary();
     }
-    let RoundResults { contact_count, reached_count, .. } = round;
-    format!(
+    let RoundResults { contact_count, reached_count, refusal, discovery_failure, .. } = round;
+    let mut parts = vec![format!(
         "{reached_count} of {contact_count} contact points answer; {} nodes with the token have to reach each other, and this \
-         one has {} of the others{}",
+         one has {} of the others",
         election.votes_needed(),
         election.partner_count(),
-        describe_one_way_contact(election).unwrap_or_default()
-    )
+    )];
+    parts.extend(describe_one_way_contact(election));
+    parts.extend(refusal.map(|(_, why)| why));
+    parts.extend(describe_silent_names(election));
+    parts.extend(discovery_failure.as_deref().map(describe_failed_discovery));
+    parts.join("; ")
+}
+
+/// Names the listed hosts that do not answer. They raise the number of votes that a founder needs.
+fn describe_silent_names(election: &Election) -> Option<String> {
+    let names = Vec::from_iter(election.silent_names());
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("no answer from {}: start these hosts, or remove stale entries from discovery", names.join(", ")))
 }
 
 /// Names a node that answers, but cannot be in a cluster with this one.
@@ -56,9 +69,9 @@ fn describe_one_way_contact(election: &Election) -> Option<String> {
     election.reports().find_map(|report| {
         let name = &report.name;
         if !reached.contains_key(&report.key) {
-            Some(format!("; {name} does not answer at its advertised address {}", report.address))
+            Some(format!("{name} does not answer at its advertised address {}", report.address))
         } else if !report.reached.contains(&own.key) {
-            Some(format!("; {name} does not reach this node at {}: check firewalls and peer.advertise", own.address))
+            Some(format!("{name} does not reach this node at {}: check firewalls and peer.advertise", own.address))
         } else {
             None
         }

@@ -13,6 +13,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+use crate::cluster::discovery::ListedName;
 use konsul_api::number::majority;
 use konsul_state::{VERSION_MAX, VERSION_OF_LINKS, fields, variants};
 use serde::{Deserialize, Serialize};
@@ -122,8 +123,8 @@ pub(super) struct Election {
     own_address: String,
     vote: Vote,
     contacts: BTreeMap<String, Contact>,
-    /// The addresses that discovery lists, without that of this node.
-    discovered_addresses: BTreeSet<String>,
+    /// The names that discovery lists; `None`: it finds nothing, so the number of hosts is unknown.
+    listed_names: Option<Vec<ListedName>>,
     /// The advertised addresses of other nodes, the newest last. With them, nodes find each other although a DNS record is wrong.
     learned_addresses: VecDeque<String>,
     /// The advertised addresses of the nodes of 1.0.0 that reach this one, and whether they want to form the cluster.
@@ -171,7 +172,7 @@ impl Election {
             own_address: String::new(),
             vote: vote.resumed(),
             contacts: BTreeMap::new(),
-            discovered_addresses: BTreeSet::new(),
+            listed_names: None,
             learned_addresses: learned_addresses.into(),
             old_requesters: BTreeMap::new(),
             has_met_unknown_cluster: false,
@@ -207,12 +208,15 @@ impl Election {
     /// Sets the address that this node advertises, and the addresses to ask besides the learned ones.
     pub(super) fn set_addresses(&mut self, own_address: String, discovered: Vec<String>) {
         self.own_address = own_address;
-        self.discovered_addresses = discovered.iter().cloned().collect();
         let wanted: BTreeSet<String> = discovered.into_iter().chain(self.learned_addresses()).collect();
         self.contacts.retain(|address, _| wanted.contains(address));
         for address in wanted {
             self.contacts.entry(address).or_insert(Contact::Pending);
         }
+    }
+
+    pub(super) fn set_listed_names(&mut self, names: Option<Vec<ListedName>>) {
+        self.listed_names = names;
     }
 
     /// Records the advertised address of a node that has proved the token.
@@ -287,7 +291,7 @@ impl Election {
     }
 
     /// Returns how many nodes have to agree, including this one: a majority of the number that the token is for. More may be needed if more
-    /// nodes have answered, if discovery lists more, or after contact with an unknown cluster.
+    /// nodes have answered, if discovery lists more or nothing, or after contact with an unknown cluster.
     pub(super) fn votes_needed(&self) -> usize {
         let mut other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
         other_keys.extend(self.old_nodes().map(|(_, node)| node.key));
@@ -300,24 +304,37 @@ impl Election {
         }
         // Additional nodes may also be cut off, so that only discovery shows them. But a silent address may just be stale, so the list
         // never requires more votes than the token has nodes.
-        let needed_of_listed = majority(self.listed_node_count()).min(token_node_count);
+        let needed_of_listed = match &self.listed_names {
+            Some(names) => majority(self.listed_node_count(names)).min(token_node_count),
+            None => token_node_count,
+        };
         majority(node_count).max(needed_of_listed)
     }
 
-    /// Returns how many of the nodes that discovery lists may hold the token, including this one.
-    fn listed_node_count(&self) -> usize {
+    /// Returns how many of the hosts with these names may hold the token, including this one.
+    fn listed_node_count(&self, names: &[ListedName]) -> usize {
         let mut keys = BTreeSet::from([self.me.key]);
-        let mut silent_count = 0;
-        for contact in self.discovered_addresses.iter().filter_map(|address| self.contacts.get(address)) {
-            match contact {
-                Contact::Waiting(NodeReport { key, .. }) | Contact::OldNode(OldNode { key, .. }) => {
-                    _ = keys.insert(*key)
-                }
-                Contact::Pending | Contact::Silent(_) => silent_count += 1,
-                Contact::Refuses(_) | Contact::TokenUsed | Contact::OtherCluster | Contact::UnknownCluster => {}
+        for address in names.iter().flat_map(|listed| &listed.addresses) {
+            if let Some(Contact::Waiting(NodeReport { key, .. }) | Contact::OldNode(OldNode { key, .. })) =
+                self.contacts.get(address)
+            {
+                keys.insert(*key);
             }
         }
+        let silent_count: usize = names.iter().map(|listed| self.silent_host_count(listed)).sum();
         keys.len() + silent_count
+    }
+
+    fn silent_host_count(&self, listed: &ListedName) -> usize {
+        listed.silent_host_count(|address| {
+            matches!(self.contacts.get(address), Some(Contact::Pending | Contact::Silent(_)))
+        })
+    }
+
+    /// Returns the listed names behind which a host does not answer.
+    pub(super) fn silent_names(&self) -> BTreeSet<&str> {
+        let silent = self.listed_names.iter().flatten().filter(|listed| self.silent_host_count(listed) > 0);
+        silent.map(|listed| listed.name.as_str()).collect()
     }
 
     /// Returns the number of other nodes with which this one could form a cluster.

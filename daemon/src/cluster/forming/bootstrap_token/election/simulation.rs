@@ -155,6 +155,7 @@ impl World {
             let found: Vec<String> = election.reports().map(|report| report.address.clone()).collect();
             election.learned_addresses.retain(|address| found.contains(address));
         }
+        election.set_listed_names(Some(records.iter().cloned().map(ListedName::of_address).collect()));
         election.set_addresses(advertised(at), records);
         for address in election.contacts().keys() {
             host.requests.entry(address.clone()).or_insert(None);
@@ -312,7 +313,7 @@ fn mutated(election: &Election, mutant: Option<Mutant>) -> Election {
         (Some(Mutant::NeverReleased), Some((candidate, _))) => {
             seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(report) if report.key == candidate));
         }
-        (Some(Mutant::IgnoresSilentHosts), _) => seen.discovered_addresses.clear(),
+        (Some(Mutant::IgnoresSilentHosts), _) => seen.listed_names = Some(Vec::new()),
         (Some(Mutant::IgnoresExtraHosts), _) => {
             let wants_me = |report: &NodeReport| report.favourite().is_none_or(|favourite| favourite == own_key);
             if election.vote.stance == Stance::Candidate {

@@ -1,4 +1,4 @@
-//! The rules for nodes of 1.0.0 and for other clusters, which the simulation does not have.
+//! The rules for nodes of 1.0.0, for other clusters and for names, which the simulation does not have.
 
 use super::*;
 
@@ -7,7 +7,9 @@ const OWN_KEY: NodeKey = NodeKey([5; 16]);
 fn election(node_count: usize, contacts: Vec<(&str, Contact)>) -> Election {
     let me = Participant { key: OWN_KEY, name: "me".to_owned(), node_count, may_found: true };
     let mut election = Election::resume(me, Vote::default(), Vec::new());
-    election.set_addresses("me:1".to_owned(), contacts.iter().map(|(address, _)| (*address).to_owned()).collect());
+    let addresses: Vec<String> = contacts.iter().map(|(address, _)| (*address).to_owned()).collect();
+    election.set_listed_names(Some(addresses.iter().cloned().map(ListedName::of_address).collect()));
+    election.set_addresses("me:1".to_owned(), addresses);
     contacts.into_iter().for_each(|(address, contact)| election.record_contact(address, contact));
     election
 }
@@ -81,4 +83,23 @@ fn a_suspended_candidate_releases_its_supporters_and_is_no_partner() {
     election.suspend();
     let report = election.report();
     assert!(report.vote.has_withdrawn(1) && report.reached.is_empty(), "{report:?}");
+}
+
+#[test]
+fn the_votes_needed_follow_the_listed_hosts_and_not_their_addresses() {
+    let silent = ["[a]:1", "b:1", "[b]:1"].map(|address| (address, Contact::Silent(String::new())));
+    let mut election = election(3, [&[("a:1", partner("a:1", Stance::Undecided))][..], &silent].concat());
+    let mut names = Vec::new();
+    for name in ["me", "a", "b"] {
+        names.push(ListedName { name: name.to_owned(), addresses: vec![format!("{name}:1"), format!("[{name}]:1")] });
+    }
+    election.set_listed_names(Some(names.clone()));
+    assert_eq!(election.votes_needed(), 2);
+
+    names.push(ListedName::unresolved("c"));
+    election.set_listed_names(Some(names));
+    assert_eq!((election.votes_needed(), election.silent_names()), (3, BTreeSet::from(["b", "c"])));
+
+    election.set_listed_names(None);
+    assert_eq!(election.votes_needed(), 3, "the records have vanished, and the hosts may not have");
 }
