@@ -94,9 +94,13 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   serves_within 50 $STANDBY
   wait_until "the status keeps the cause" 30 eval 'problem_has worker "was critical for 30s" && problem_has sysv "was critical for 30s"'
   on 1 konsulctl status | grep "on n$ACTIVE: sudo journalctl --unit=konsul-failover@"
+  # This stop takes longer than the pause after a failure.
+  printf '%s\n' '[Service]' 'ExecStopPost=sleep 6' | put_file $STANDBY /run/systemd/system/worker.service.d/slow.conf
+  on $STANDBY systemctl daemon-reload
   event
   signal_servers $STANDBY STOP
-  serves_within 55 $ACTIVE
+  serves_within 61 $ACTIVE
+  on $STANDBY sh -c 'rm -r /run/systemd/system/worker.service.d && systemctl daemon-reload'
   clear_failures $STANDBY
 }
 
@@ -321,13 +325,13 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   for n in $STANDBY $ACTIVE; do
     printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock ${KEY} --standby --unit %i.service --failover-after 30s --ttl 70s' |
       put_file $n /etc/systemd/system/konsul-failover@worker.service.d/ttl.conf
-    on $n sh -c 'systemctl daemon-reload && systemctl stop worker && systemctl start worker'
+    on $n sh -c 'systemctl daemon-reload && systemctl restart worker'
   done
-  wait_until "a host has the worker" 30 eval 'is_in_dns 2 worker || is_in_dns 3 worker'
-  if is_in_dns 2 worker; then ACTIVE=2; else ACTIVE=3; fi
-  wait_until "the other one is its standby" 30 has_state $((5 - ACTIVE)) standby worker
+  wait_until "the restart has kept the lock" 30 eval '[[ $(property $ACTIVE ActiveState worker) == active ]] && is_in_dns $ACTIVE worker'
+  [[ $(admin_get "session/info/$(session_of konsul/locks/worker)" | jq '.[0].LockDelay / 1e9') == 60 ]]
+  wait_until "the other host is its standby" 30 has_state $STANDBY standby worker
   event
   cut_off $ACTIVE
   wait_until "the host is removed" 30 on 1 konsulctl cluster remove "n$ACTIVE"
-  serves_within 100 $((5 - ACTIVE)) worker
+  serves_within 100 $STANDBY worker
 }

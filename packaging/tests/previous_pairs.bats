@@ -51,6 +51,8 @@ move() {
   # The new fence follows the old holder.
   on 2 systemctl kill --kill-whom=main --signal=KILL konsul-lock@worker
   wait_until "the new holder runs the service" 30 eval '[[ $(property 2 StatusText konsul-lock@worker) == *state=active* ]]'
+  # It has not kept the session of the old holder, whose lock delay is too short for it.
+  [[ $(admin_get "session/info/$(session_of worker/lock)" | jq '.[0].LockDelay / 1e9') == 24 ]]
   move 2 3
   move 3 2
 }

@@ -63,6 +63,13 @@ impl FailureRecord {
         self.write(&Failure { cause, count, at_ms: now_ms() });
     }
 
+    /// Lets the pause before the next attempt begin now.
+    pub(super) fn restart_back_off(&self) {
+        if let Some(failure) = self.read() {
+            self.write(&Failure { at_ms: now_ms(), ..failure });
+        }
+    }
+
     /// Keeps the record, but lets the next attempt come at once.
     pub(super) fn end_back_off(&self) {
         if let Some(failure) = self.read() {

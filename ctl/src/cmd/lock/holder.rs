@@ -15,7 +15,7 @@
 use super::{
     health::Handover,
     lease::{Lease, Uptime},
-    session::LockLoss,
+    session::{InheritedLock, LockLoss},
     standby::Standby,
     systemctl::{POLL_INTERVAL, Service, ServiceState, StartMode},
     unit_status::watchdog_timeout,
@@ -156,10 +156,11 @@ impl HolderUnit {
         }
     }
 
-    /// Returns the session with which the previous holder on this host had the lock, unless it has released that.
-    pub(super) fn previous_session(&self) -> Option<String> {
+    /// Returns the lock of the previous holder on this host, unless it has released that.
+    pub(super) fn inherited_lock(&self) -> Option<InheritedLock> {
         let environment = fs::read_to_string(self.directory.join(ENVIRONMENT_FILE)).ok()?;
-        environment.lines().find_map(|line| line.strip_prefix("KONSUL_LOCK_SESSION=")).map(str::to_owned)
+        let value = |prefix: &str| environment.lines().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned);
+        Some(InheritedLock { key: value("KONSUL_LOCK_KEY=")?, session: value("KONSUL_LOCK_SESSION=")? })
     }
 
     /// Records when the service has to be gone, for the watchdog and the emergency stop.
@@ -294,6 +295,10 @@ impl HolderUnit {
             self.end_leftovers(self.service.state().await).await;
         } else {
             self.stop(kill_at).await;
+        }
+        // Otherwise a slow stop would use up the pause, and this host could take the lock back before a standby that has failed earlier.
+        if let (Some(standby), Ok(ServiceOutcome::HandedOver)) = (standby, &outcome) {
+            standby.failures.restart_back_off();
         }
         outcome
     }

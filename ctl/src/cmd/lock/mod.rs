@@ -299,12 +299,12 @@ async fn run_with_session(
     stop: &mut StopSignals,
     context: &Context,
 ) -> anyhow::Result<NextStep> {
-    let previous = match &invocation.work {
+    let inherited = match &invocation.work {
         Work::Command(_) => None,
-        Work::Service(holder) => holder.previous_session(),
+        Work::Service(holder) => holder.inherited_lock(),
     };
     let session = tokio::select! {
-        session = Session::open(invocation.args.name(), invocation.args.lease(), previous, context) => session?,
+        session = Session::open(invocation.args.name(), invocation.args.lease(), inherited, context) => session?,
         () = stop.recv() => return Ok(NextStep::Exit(Exit::Interrupted)),
     };
     let ended = Box::pin(acquire_and_run(invocation, &session, stop, context)).await;

@@ -10,10 +10,9 @@ use hyper::StatusCode;
 use konsul_api::{
     error_reason::ErrorReason,
     kv::KvEntry,
-    session::SessionCreated,
+    session::{self, SessionCreated},
     txn::{KvOp, TxnOp, TxnResponse},
 };
-use serde::de::IgnoredAny;
 use serde_json::json;
 use std::{
     cell::{Cell, RefCell},
@@ -38,6 +37,12 @@ pub(super) struct HeldLock {
     pub(super) value: Vec<u8>,
     /// For a job with a period: until then it may run without contact, because its record keeps other hosts from starting it.
     pub(super) exclusive_until: Option<Uptime>,
+}
+
+/// The lock that the previous holder on this host has kept for its restart.
+pub(super) struct InheritedLock {
+    pub(super) key: String,
+    pub(super) session: String,
 }
 
 /// The end of the time with a lock.
@@ -79,15 +84,15 @@ pub(super) struct Session<'c> {
 }
 
 impl<'c> Session<'c> {
-    /// Continues the session `previous` if it still exists, or else creates one.
+    /// Creates a session, unless it can continue that of an inherited lock.
     pub(super) async fn open(
         name: String,
         lease: Lease,
-        previous: Option<String>,
+        inherited: Option<InheritedLock>,
         context: &'c Context,
     ) -> anyhow::Result<Self> {
         let session = Session {
-            id: RefCell::new(previous.unwrap_or_default()),
+            id: RefCell::default(),
             name,
             lease,
             confirmed_at: Cell::new(Uptime::now()),
@@ -97,7 +102,11 @@ impl<'c> Session<'c> {
         let begun = Instant::now();
         loop {
             session.confirmed_at.set(Uptime::now());
-            match session.renew_or_create().await {
+            let opened = match &inherited {
+                Some(lock) => Box::pin(session.inherit(lock)).await,
+                None => session.create().await,
+            };
+            match opened {
                 Ok(()) => return Ok(session),
                 Err(error) if may_elect_leader_soon(&error, begun) => sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
@@ -113,18 +122,10 @@ impl<'c> Session<'c> {
         self.lease
     }
 
-    async fn renew_or_create(&self) -> anyhow::Result<()> {
-        let has_session = !self.id().is_empty();
-        if has_session {
-            let is_renewed = self.renew(&self.context.client).await.context("renew the session")?;
-            if is_renewed {
-                return Ok(());
-            }
-        }
+    async fn create(&self) -> anyhow::Result<()> {
         // The session has no checks, so that a restart of the answering server does not end it.
-        let seconds = |duration: Duration| format!("{}s", duration.as_secs_f64());
-        let wanted = json!({ "Name": self.name, "TTL": seconds(self.lease.session_ttl()),
-            "LockDelay": seconds(self.lease.lock_delay()), "Behavior": "release", "NodeChecks": [] });
+        let wanted = json!({ "Name": self.name, "TTL": in_seconds(self.lease.session_ttl()),
+            "LockDelay": in_seconds(self.lease.lock_delay()), "Behavior": "release", "NodeChecks": [] });
         // If the response is lost, the session that was created expires by itself.
         let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
         let created: SessionCreated = self.context.client.send_for_json(&request).await.context("create a session")?;
@@ -132,14 +133,45 @@ impl<'c> Session<'c> {
         Ok(())
     }
 
+    /// Continues the session of this lock if it has the times of the lease. One from another version or another `--ttl` could free the lock
+    /// before the service has stopped, so a new session then takes its place.
+    async fn inherit(&self, lock: &InheritedLock) -> anyhow::Result<()> {
+        let Some(found) = renew_session(&lock.session, &self.context.client).await.context("renew the session")? else {
+            return self.create().await;
+        };
+        let has_same_times = found.ttl == in_seconds(self.lease.session_ttl())
+            && Duration::from_nanos(found.lock_delay) == self.lease.lock_delay();
+        if has_same_times {
+            self.id.replace(found.id);
+            return Ok(());
+        }
+        self.create().await?;
+        self.take_over(lock).await.context("move the lock to a new session")?;
+        self.destroy(&lock.session).await;
+        Ok(())
+    }
+
+    /// Moves a lock to this session in one transaction, so that no other host gets it in between. Does nothing if the lock is lost.
+    async fn take_over(&self, lock: &InheritedLock) -> anyhow::Result<()> {
+        let Some(entry) = self.read(&lock.key).await? else { return Ok(()) };
+        let ops = [("unlock", lock.session.clone()), ("lock", self.id())].map(|(verb, session)| TxnOp {
+            kv: KvOp {
+                verb: verb.to_owned(),
+                key: lock.key.clone(),
+                value: entry.value.clone(),
+                flags: CONSUL_LOCK_FLAGS,
+                session,
+                ..KvOp::default()
+            },
+        });
+        let request = ApiRequest::put("/v1/txn").json(&ops)?;
+        self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?;
+        Ok(())
+    }
+
     /// Returns whether the session still exists.
     async fn renew(&self, client: &Client) -> Result<bool, ClientError> {
-        let request = ApiRequest::put(format!("/v1/session/renew/{}", self.id()));
-        match client.send_for_json::<Vec<IgnoredAny>>(&request).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.status() == Some(404) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(renew_session(&self.id(), client).await?.is_some())
     }
 
     /// Renews a session that holds no lock yet. Returns the reason when the session has ended, or when a renewal fails after the lease's
@@ -255,7 +287,9 @@ impl<'c> Session<'c> {
             Some(_) if session_exists => self.confirmed_at.set(sent),
             // During the lock delay this fails, and is repeated.
             None if may_resume && entry.value == held.value => {
-                self.renew_or_create().await?;
+                if !session_exists {
+                    self.create().await?;
+                }
                 self.lock(&held.key, &held.value, Expected::Unchanged(Some(&entry))).await?;
             }
             Some(_) | None => return Ok(Some(possible_loss)),
@@ -303,7 +337,11 @@ impl<'c> Session<'c> {
 
     /// Ends the session. If that fails, it expires by itself.
     pub(super) async fn end(&self) {
-        let request = ApiRequest::put(format!("/v1/session/destroy/{}", self.id()));
+        self.destroy(&self.id()).await;
+    }
+
+    async fn destroy(&self, id: &str) {
+        let request = ApiRequest::put(format!("/v1/session/destroy/{id}"));
         if let Ok(Err(error)) = timeout(CLEANUP_TIMEOUT, self.context.client.send_expecting_success(&request)).await {
             self.note_failed_cleanup(&error.into());
         }
@@ -312,6 +350,20 @@ impl<'c> Session<'c> {
     fn note_failed_cleanup(&self, error: &anyhow::Error) {
         self.context.output.note(&format!("{error}; the lock is released when the session expires"));
     }
+}
+
+/// Returns the renewed session; `None`: it has ended.
+async fn renew_session(id: &str, client: &Client) -> Result<Option<session::Session>, ClientError> {
+    let request = ApiRequest::put(format!("/v1/session/renew/{id}"));
+    match client.send_for_json::<Vec<session::Session>>(&request).await {
+        Ok(mut renewed) => Ok(renewed.pop()),
+        Err(error) if error.status() == Some(404) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn in_seconds(duration: Duration) -> String {
+    format!("{}s", duration.as_secs_f64())
 }
 
 /// Returns the message of the first operation that has failed.
