@@ -3,6 +3,7 @@
 //! The data directory may be a mount point, and has files of the operator, so it cannot be renamed. The draft is a directory inside it. One
 //! rename declares the draft complete. Its files are then moved up, and the next start finishes that if necessary.
 
+use super::generation::disown_state;
 use super::open_error::{OpenError, file_error};
 use super::recovery::{StorageConfig, lock_data_dir};
 use crate::durable;
@@ -42,8 +43,9 @@ impl DraftNode {
         StorageConfig { data_dir: self.dir(), state_dir: self.dir().join(STATE_DIR), ..of_node }
     }
 
-    /// Makes the draft the data of the node. Its files must be durable and closed.
-    pub fn publish(self) -> Result<(), OpenError> {
+    /// Makes the draft the data of the node. Its files must be durable and closed. An earlier node may have left a state in `state_dir`.
+    pub fn publish(self, state_dir: &Path) -> Result<(), OpenError> {
+        disown_state(state_dir).map_err(file_error("discard the state in", state_dir))?;
         let publish = || {
             fs::remove_dir_all(self.dir().join(STATE_DIR))?;
             durable::remove(&self.dir().join(LOCK_FILE)).map_err(io::Error::other)?;

@@ -183,6 +183,12 @@ pub(super) enum DistrustReason {
     Damaged(String),
 }
 
+/// Keeps the next start from using the state in this directory, because it belongs to a log that is gone.
+pub(super) fn disown_state(dir: &Path) -> io::Result<()> {
+    let path = dir.join(TRUST_FILE);
+    if path.exists() { durable::remove(&path).map(drop).map_err(io::Error::other) } else { Ok(()) }
+}
+
 /// The generation that the `TRUST` file names.
 #[derive(Debug, Clone, Copy)]
 struct TrustRecord {

@@ -74,6 +74,34 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
 }
 
 #[test]
+fn a_state_outside_an_emptied_data_directory_is_used_neither_by_a_restored_node_nor_by_a_new_one() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let archive = cluster.dir.join("backup.kbs").display().to_string();
+    put(node, "key", "archived");
+    konsulctl::run_ok(node, &format!("snapshot save {archive}"));
+    // Each start begins a term, so the state gets ahead of the restored log.
+    for _ in 0..3 {
+        node.terminate();
+        node.start();
+        cluster.wait_healthy();
+        put(node, "key", "later");
+    }
+    node.terminate();
+    fs::remove_dir_all(&node.data_dir).unwrap();
+    konsulctl::run_ok(node, &format!("snapshot restore {archive} --empty-host --config {}", node.config.display()));
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(konsulctl::run_ok(node, "kv get key"), "archived");
+
+    node.terminate();
+    fs::remove_dir_all(&node.data_dir).unwrap();
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(node.get("/v1/kv/key").unwrap().status, 404);
+}
+
+#[test]
 fn a_restore_on_an_empty_host_stops_no_working_majority() {
     let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::default() });
     let ([n1, _, n3], [spare]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
