@@ -1,14 +1,16 @@
 //! Creates and copies the requests that an agent sends to a server.
 
 use bytes::Bytes;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{Either, Full};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use hyper::header::{HOST, HeaderValue};
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, Request};
+use std::io;
 
 /// The body of a request: bytes of this host, or the body that a client of this host sends.
-pub type Body = Either<Full<Bytes>, Incoming>;
+pub type Body = Either<Full<Bytes>, BoxBody<Bytes, io::Error>>;
 
 /// The only write that may be processed twice.
 pub const RENEW_SESSION_PATH: &str = "/v1/session/renew/";

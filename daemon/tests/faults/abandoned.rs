@@ -21,6 +21,11 @@ fn put(key: &str, bytes: usize) -> Vec<u8> {
         .into()
 }
 
+fn chunked_put(key: &str) -> Vec<u8> {
+    let head = format!("PUT /v1/kv/{key} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked");
+    format!("{head}\r\n\r\n{LARGE_BYTES:x}\r\n{}\r\n0\r\n\r\n", "v".repeat(LARGE_BYTES)).into()
+}
+
 fn send<S: Write>(mut stream: S, request: &[u8]) -> S {
     stream.write_all(request).unwrap();
     stream
@@ -29,6 +34,8 @@ fn send<S: Write>(mut stream: S, request: &[u8]) -> S {
 fn connect(host: &Node) -> TcpStream {
     let stream = TcpStream::connect(host.http).unwrap();
     rustix::net::sockopt::set_socket_send_buffer_size(&stream, 4 * LARGE_BYTES).unwrap();
+    // Urgent data then spoils the response. curl takes it for an error, too.
+    rustix::net::sockopt::set_socket_oobinline(&stream, true).unwrap();
     stream
 }
 
@@ -37,6 +44,7 @@ fn connect_as_admin(host: &Node) -> UnixStream {
 }
 
 fn half_closed(stream: TcpStream) -> TcpStream {
+    rustix::net::sockopt::set_socket_oobinline(&stream, false).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     stream
 }
@@ -75,6 +83,7 @@ fn a_write_is_started_only_if_its_client_still_waits() {
         drop(send(kept_alive, &put("gone/kept-alive", 1)));
         drop(send(connect(host), &put("gone/small", 1)));
         drop(send(connect(host), &put("gone/large", LARGE_BYTES)));
+        drop(send(connect(host), &chunked_put("gone/chunked")));
         drop(send(connect(host), DELETE_TREE));
         drop(send(admin(), &put("gone/admin", 1)));
         let mut waiting: Vec<Box<dyn Read>> = vec![Box::new(send(admin(), &put("waits/admin", 1)))];
@@ -82,6 +91,7 @@ fn a_write_is_started_only_if_its_client_still_waits() {
             waiting.push(Box::new(send(connect(host), &put("waits/open", bytes))));
             waiting.push(Box::new(half_closed(send(connect(host), &put("waits/half-closed", bytes)))));
         }
+        waiting.push(Box::new(send(connect(host), &chunked_put("waits/chunked"))));
         let half_closed_admin = send(admin(), &put("waits/admin", 1));
         half_closed_admin.shutdown(Shutdown::Write).unwrap();
         waiting.push(Box::new(half_closed_admin));

@@ -27,6 +27,7 @@ use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::{QueryString, ReadOptions, check_datacenter};
+use crate::http::protocol::request_body::RequestBody;
 use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::route::{
@@ -41,7 +42,6 @@ use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
 use bytes::Bytes;
 use flate2::Compression;
-use hyper::body::Incoming;
 use hyper::header::{ALLOW, HeaderMap, VARY};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
@@ -65,11 +65,11 @@ pub(crate) async fn handle(
     node: NodeState<'_>,
     metrics: &RouteMetrics,
     client: &Client,
-    request: Request<Incoming>,
+    request: Request<impl Into<RequestBody>>,
     rest: Option<UnreadBody>,
 ) -> Response<Body> {
     let (parts, body) = request.into_parts();
-    let body = Upload::new(body, &node.host().limits, rest);
+    let body = Upload::new(body.into(), &node.host().limits, rest);
     handle_parts(node, metrics, client, &parts, body).await
 }
 

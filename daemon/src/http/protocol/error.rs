@@ -10,6 +10,7 @@ use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::reason::{self, reason_of};
+use crate::http::protocol::request_body::RequestBodyError;
 use crate::link::{LinkDown, RouteError};
 use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use crate::telemetry::chain;
@@ -101,7 +102,7 @@ pub(crate) enum ApiError {
     #[error("read the request body")]
     ReadBody {
         #[source]
-        source: hyper::Error,
+        source: RequestBodyError,
     },
     #[error("{operation} in {dir}")]
     TempFileIo {

@@ -11,4 +11,5 @@ pub(crate) mod pace;
 pub(crate) mod path;
 pub(crate) mod query;
 pub(crate) mod reason;
+pub(crate) mod request_body;
 pub(crate) mod upload;

@@ -3,9 +3,11 @@
 use crate::http::limits::LiveLimits;
 use crate::http::limits::Reservation;
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::request_body::RequestBody;
+use crate::upstream;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex};
@@ -23,18 +25,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Takes back the rest of a body that the handler of a request has not read. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UnreadBody(Arc<Mutex<Option<Incoming>>>);
+pub(crate) struct UnreadBody(Arc<Mutex<Option<RequestBody>>>);
 
 impl UnreadBody {
     /// Returns the rest. There is none before the upload is dropped, or if the whole body was read.
-    pub(crate) fn take(&self) -> Option<Incoming> {
+    pub(crate) fn take(&self) -> Option<RequestBody> {
         lock(&self.0).take()
     }
 }
 
 /// Reads and discards the rest of a body, so that the connection can be used for another request. Returns `false` if the rest is too large
 /// or does not arrive in time.
-pub(crate) async fn drain_body(mut rest: Incoming) -> bool {
+pub(crate) async fn drain_body(mut rest: RequestBody) -> bool {
     if rest.size_hint().lower() > DRAIN_BYTES_MAX {
         return false;
     }
@@ -74,7 +76,7 @@ impl BodyLimit {
 #[derive(Debug)]
 pub(crate) struct Upload {
     /// `None` if the request has no body.
-    body: Option<Incoming>,
+    body: Option<RequestBody>,
     /// A body that was read before.
     buffered_body: Option<Bytes>,
     /// The memory budget in which the body is counted.
@@ -98,7 +100,7 @@ impl Drop for Upload {
 
 impl Upload {
     /// Creates an upload whose time begins now. `unread_body`: receives the part of the body that is not read.
-    pub(crate) fn new(body: Incoming, limits: &LiveLimits, unread_body: Option<UnreadBody>) -> Upload {
+    pub(crate) fn new(body: RequestBody, limits: &LiveLimits, unread_body: Option<UnreadBody>) -> Upload {
         let timeout = limits.current().transfer_timeout;
         let body = Some(body);
         let limits = Some(limits.clone());
@@ -129,9 +131,9 @@ impl Upload {
     }
 
     /// Returns the body, to be forwarded.
-    pub(crate) fn into_body(mut self) -> Either<Full<Bytes>, Incoming> {
+    pub(crate) fn into_body(mut self) -> upstream::Body {
         match self.body.take() {
-            Some(unread) => Either::Right(unread),
+            Some(unread) => Either::Right(unread.map_err(std::io::Error::other).boxed()),
             None => Either::Left(Full::new(self.buffered_body.take().unwrap_or_default())),
         }
     }

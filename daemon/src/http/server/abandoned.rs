@@ -5,17 +5,20 @@
 //!
 //! TCP does not distinguish a client that has closed its connection from one that has only closed its sending side, until data is sent
 //! to it: the first resets the connection. So such a client gets one byte of urgent data, which its kernel keeps out of the response.
+//! No other client gets it, because curl takes it for an error.
 
+use crate::http::protocol::request_body::ClientCheck;
 use crate::requester::Requester;
-use konsul_api::sync::lock;
+use hyper::body::Body;
 use nix::libc;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{SendFlags, send};
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::pin::{Pin, pin};
-use std::sync::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
@@ -26,7 +29,7 @@ const PRESENCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// For this time after a probe, no other one is sent. It would turn the first into normal data if the client has not read that far.
 const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 /// A larger body may not fit into the kernel's buffer. The end of the connection then still waits behind it, on the client's host.
-pub(super) const BUFFERED_BODY_BYTES_MAX: u64 = 32 << 10;
+const BUFFERED_BODY_BYTES_MAX: u64 = 32 << 10;
 /// A client whose host does not acknowledge the probe within this time counts as gone.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -77,25 +80,16 @@ pub(super) enum Presence {
 }
 
 impl Presence {
-    /// Returns the state of a client whose request begins now. `is_body_buffered`: the whole request fits into the kernel's buffer.
-    pub(super) fn at_start(socket: BorrowedFd<'_>, is_body_buffered: bool) -> Presence {
+    /// Returns the state of a client whose request begins now.
+    pub(super) fn at_start(socket: BorrowedFd<'_>) -> Presence {
         let Some(tcp) = TcpInfo::of(socket) else { return Presence::on_unix_socket(socket) };
-        if !tcp.has_data_waited() {
-            return Presence::Waiting;
-        }
-        match tcp.presence() {
-            // The end of the connection may wait behind the rest of the body, on the client's host.
-            Presence::Waiting if !is_body_buffered => Presence::Unknown,
-            presence => presence,
-        }
+        if tcp.has_data_waited() { tcp.presence() } else { Presence::Waiting }
     }
 
     fn while_waiting(socket: BorrowedFd<'_>) -> Presence {
-        let Some(tcp) = TcpInfo::of(socket) else { return Presence::on_unix_socket(socket) };
-        match tcp.presence() {
-            // The body is not being read, and the end of the connection may wait behind it.
-            Presence::Waiting if has_backlog(socket) => Presence::Unknown,
-            presence => presence,
+        match TcpInfo::of(socket) {
+            Some(tcp) => tcp.presence(),
+            None => Presence::on_unix_socket(socket),
         }
     }
 
@@ -128,13 +122,37 @@ impl ClientProbe {
         match presence {
             Presence::Waiting => true,
             Presence::Gone => false,
-            Presence::Unknown if lock(&self.acknowledged_at).is_some_and(|at| at.elapsed() < PROBE_VALIDITY) => true,
-            Presence::Unknown => {
-                let is_waiting = Box::pin(is_probe_acknowledged(client)).await;
-                *lock(&self.acknowledged_at) = is_waiting.then(Instant::now);
-                is_waiting
-            }
+            Presence::Unknown => Box::pin(self.probe(client)).await,
         }
+    }
+
+    async fn probe(&self, client: &impl LendSocket) -> bool {
+        let mut acknowledged_at = self.acknowledged_at.lock().await;
+        if acknowledged_at.is_some_and(|at| at.elapsed() < PROBE_VALIDITY) {
+            return true;
+        }
+        let is_waiting = is_probe_acknowledged(client).await;
+        *acknowledged_at = is_waiting.then(Instant::now);
+        is_waiting
+    }
+
+    /// Returns the check for a write that begins now, if its body is so large that a closed connection may show only at its end.
+    pub(super) fn check_at_end_of(
+        self: &Arc<Self>,
+        body: &impl Body,
+        client: &(impl LendSocket + Clone + Send + Sync + 'static),
+    ) -> Option<ClientCheck> {
+        if body.size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX) {
+            return None;
+        }
+        let has_waited_in_kernel = client.with_socket(TcpInfo::of).is_some_and(|tcp| tcp.has_data_waited());
+        let started = Instant::now();
+        let probe = self.clone();
+        let client = client.clone();
+        Some(Box::pin(async move {
+            let has_waited = has_waited_in_kernel || started.elapsed() >= WAITED_THRESHOLD;
+            !has_waited || probe.is_waiting(&client, client.with_socket(Presence::while_waiting)).await
+        }))
     }
 
     /// Runs a write to its end. Until the write has started, checks regularly whether its client still waits. If the client is gone, marks

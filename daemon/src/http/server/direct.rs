@@ -107,8 +107,7 @@ pub(super) async fn serve<W: DirectStream>(
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
         // A write whose client may have given up goes to the library, whose handler finds that out.
-        let is_body_buffered = true;
-        if parts.method == Method::PUT && Presence::at_start(stream.socket(), is_body_buffered) != Presence::Waiting {
+        if parts.method == Method::PUT && Presence::at_start(stream.socket()) != Presence::Waiting {
             return ServeOutcome::HandOff(stream, unread.freeze());
         }
         unread.advance(head_bytes);

@@ -25,12 +25,13 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::pace::PaceMeter;
+use crate::http::protocol::request_body::RequestBody;
 use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
-use abandoned::{BUFFERED_BODY_BYTES_MAX, ClientProbe, ClientSocket, LendSocket as _, Presence};
+use abandoned::{ClientProbe, ClientSocket, LendSocket as _, Presence};
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
@@ -451,22 +452,17 @@ struct RequestHandler<'c, S> {
     allowed_requests: AllowedRequests,
     /// Whether a part of the last request's body may be unread.
     has_unread_body: AtomicBool,
-    probe: ClientProbe,
+    probe: Arc<ClientProbe>,
     pace: PaceMeter,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
-    fn presence_at_start(&self, request: &Request<Incoming>) -> Presence {
-        let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
-        self.stream.with_socket(|socket| Presence::at_start(socket, is_body_buffered))
-    }
-
+impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static> RequestHandler<'_, S> {
     /// Answers one request, unless it is a write whose client has given up. Sets `Connection: close` if no further request can follow.
     async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
         let is_write = !request.method().is_safe();
-        if is_write && !self.probe.is_waiting(self.stream, self.presence_at_start(&request)).await {
+        if is_write && !self.probe.is_waiting(self.stream, self.stream.with_socket(Presence::at_start)).await {
             tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
             let mut response = ApiError::given_up().to_response(false);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -480,6 +476,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         let unread_body = has_body.then(UnreadBody::default);
         let method = request.method().clone();
         self.pace.mark_request(&method, request.headers_mut());
+        let check = if is_write { self.probe.check_at_end_of(request.body(), self.stream) } else { None };
+        let request = request.map(|body| RequestBody::new(body, check));
         let reply =
             pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, unread_body.clone()));
         let mut response = if is_write {
@@ -524,7 +522,7 @@ async fn serve_connection<S>(
         head_timer: &head_timer,
         allowed_requests,
         has_unread_body: AtomicBool::new(false),
-        probe: ClientProbe::default(),
+        probe: Arc::default(),
         pace: PaceMeter::default(),
     };
     let service = service_fn(|request| {
