@@ -59,8 +59,18 @@ struct TreeDeletion {
 }
 
 impl TreeDeletion {
-    /// Deletes parts of the tree step by step, until one command can delete the rest. Returns the outcome of that command.
+    /// Deletes parts of the tree step by step, until one command can delete the rest. Returns the outcome of that command. If a step
+    /// has deleted keys, an error says so.
     async fn run(mut self) -> Result<bool, ApiError> {
+        match self.delete_in_steps().await {
+            Err(why) if self.has_deleted_keys => Err(ApiError::timed_out(format!(
+                "only a part of the keys was deleted: {why}; repeat the request to delete the rest"
+            ))),
+            result => result,
+        }
+    }
+
+    async fn delete_in_steps(&mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.plan_next_step().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
             self.proposer = self.proposer.clone().with_history(KeepHistory::Never);
@@ -69,7 +79,7 @@ impl TreeDeletion {
             self.has_deleted_keys = true;
             let applied = self.consensus.watches().until_applied(index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
-                return Err(self.interrupted_error(&"this node is too far behind the log"));
+                return Err(ApiError::timed_out("this node is too far behind the log".to_owned()));
             }
         }
         Ok(self.propose_with_retries(&KvWrite::DeleteTree { prefix: &self.prefix }).await?.outcome)
@@ -85,7 +95,7 @@ impl TreeDeletion {
         Ok(targets.await.ok_or_else(ApiError::stopping)??)
     }
 
-    /// Proposes a command, and retries while the cluster is busy. If an earlier step has deleted keys, the error says so.
+    /// Proposes a command, and retries while the cluster is busy.
     async fn propose_with_retries<P: Proposal>(&self, command: &P) -> Result<Committed<P::Outcome>, ApiError> {
         let mut tries = 0;
         loop {
@@ -94,14 +104,8 @@ impl TreeDeletion {
                     tries += 1;
                     tokio::time::sleep(BUSY_RETRY_DELAY).await;
                 }
-                Err(error) if self.has_deleted_keys => return Err(self.interrupted_error(&error)),
                 result => return result,
             }
         }
-    }
-
-    fn interrupted_error(&self, why: &dyn std::fmt::Display) -> ApiError {
-        let text = format!("only a part of the keys was deleted: {why}; repeat the request to delete the rest");
-        ApiError::timed_out(text)
     }
 }

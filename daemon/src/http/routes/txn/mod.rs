@@ -117,7 +117,7 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         if !takeovers.is_empty() {
             return respond_with(Err(takeovers));
         }
-        match propose(context, request, &planned, ops).await {
+        match propose(context, request, &guard, &planned, ops).await {
             Ok(Some(outcome)) => return respond_with(outcome),
             Err(TxnRefusal::Denied(denied)) => {
                 let mut response = respond_with(Err(denied.failures))?;
@@ -164,6 +164,7 @@ async fn resolve_ops<'o>(context: &MemberContext, planned: &[PlannedOp<'o>]) -> 
 async fn propose(
     context: &MemberContext,
     request: &ApiRequest<'_>,
+    guard_at_start: &AclGuard,
     planned: &[PlannedOp<'_>],
     ops: Vec<TxnOp<'_>>,
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
@@ -187,8 +188,10 @@ async fn propose(
     let Some(outcome) = txn.outcome_of_client_ops(committed.outcome) else { return Ok(None) };
     let mut failures = match outcome {
         Ok(results) => {
-            let guard = context.acl_guard(request)?;
-            return Ok(Some(Ok(visible_results(results, planned, &ops, &guard))));
+            // The token may have ended since the commit, which must not look like a refusal.
+            let current_guard = context.acl_guard(request).ok();
+            let guard = current_guard.as_ref().unwrap_or(guard_at_start);
+            return Ok(Some(Ok(visible_results(results, planned, &ops, guard))));
         }
         Err(failures) => failures,
     };
