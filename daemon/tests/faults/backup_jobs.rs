@@ -132,7 +132,7 @@ pub(crate) fn wait_problems(node: &Node, expected: &[&str]) -> Problems {
         let found: Problems = node.get("/v1/cluster/problems").unwrap().json();
         let ids = found.problems.iter().map(|problem| problem.id.as_str()).filter(|id| id.starts_with("backup"));
         let ids: Vec<&str> = ids.collect();
-        ensure(ids == expected, format!("{ids:?}")).map(|()| found.clone())
+        ensure(ids == expected, format!("{:?}", found.problems)).map(|()| found.clone())
     })
 }
 

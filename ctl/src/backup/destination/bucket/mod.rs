@@ -370,11 +370,14 @@ impl Bucket {
             return anyhow!("{at}: {refusal}");
         }
         let words = words_of_store(&error.to_string());
+        // Ceph refuses a write to a full bucket with the same status as wrong keys.
+        let is_full = words.as_ref().is_some_and(|words| words.starts_with("QuotaExceeded"));
+        let are_keys_rejected = Refusal::is_cause_of(&error) && !is_full;
         let text = match (&error, words) {
             (object_store::Error::AlreadyExists { .. }, _) => {
                 return precondition_error(format!("{at} exists already, and existing objects are never overwritten"));
             }
-            (_, Some(words)) if Refusal::is_cause_of(&error) => {
+            (_, Some(words)) if are_keys_rejected => {
                 format!("{at}: the store answers {words}; {KEYS_HINT}")
             }
             (_, Some(words)) if !words.starts_with("NoSuchKey") => {
@@ -385,7 +388,7 @@ impl Bucket {
             }
             (_, Some(_) | None) => format!("{at}: {error}; {KEYS_HINT}"),
         };
-        if Refusal::is_cause_of(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
+        if are_keys_rejected { CredentialsRejected(text).into() } else { anyhow!(text) }
     }
 }
 
