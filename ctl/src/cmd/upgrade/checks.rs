@@ -84,10 +84,12 @@ fn require_distinct_addresses(all: &[&Node]) -> anyhow::Result<()> {
     let Some((address, _)) = by_address.into_iter().find(|(address, nodes)| *nodes > 1 || address.is_empty()) else {
         return Ok(());
     };
-    let address = if address.is_empty() { "no address" } else { address };
+    let fault = match address {
+        "" => "a node announces no HTTP address".to_owned(),
+        shared => format!("several nodes announce the address {shared}"),
+    };
     Err(precondition_error(format!(
-        "several nodes announce the address {address}: set http.listen or http.advertise on each node, or use \
-         --package, which queries them over ssh"
+        "{fault}: set http.listen or http.advertise on each node, or use --package, which queries them over ssh"
     )))
 }
 
