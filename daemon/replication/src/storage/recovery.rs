@@ -7,12 +7,13 @@
 use super::check_point::CheckPointDigester;
 use super::env::EnvOptions;
 use super::fence::{FENCE_FILE, Fence};
-use super::generation::{DistrustReason, GenerationManager, StateGeneration, disown_state, is_damage};
+use super::generation::{DistrustReason, GenerationManager, StateGeneration, is_damage};
 use super::identity::Identity;
 use super::log::{self, LogConfig, LogStore};
 use super::open_error::{OpenError, file_error};
 use super::snapshot::{self, SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::state_machine::{StateMachine, StateStore, position_of};
+use super::state_owner::disown_foreign_state;
 use crate::durable;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{LogId, SnapshotMeta};
@@ -89,10 +90,7 @@ impl Storage {
         let state_failed = |source| OpenError::State { source };
         let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
         let state_lock = lock_state_dir(&config.state_dir)?;
-        if log.identity.is_none() {
-            // A state outside the data directory outlives the removal of that.
-            disown_state(&config.state_dir).map_err(file_error("discard the state in", &config.state_dir))?;
-        }
+        disown_foreign_state(config).map_err(file_error("check the owner of", &config.state_dir))?;
         let generations = generations.with_held_fds(config.held_state_dir_fds.clone());
         let state_dir_for_fd_store =
             (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());

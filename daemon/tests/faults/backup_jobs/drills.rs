@@ -74,7 +74,7 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
 }
 
 #[test]
-fn a_state_outside_an_emptied_data_directory_is_used_neither_by_a_restored_node_nor_by_a_new_one() {
+fn a_state_outside_the_data_directory_is_not_used_with_restored_exchanged_or_empty_data() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let archive = cluster.dir.join("backup.kbs").display().to_string();
@@ -88,11 +88,19 @@ fn a_state_outside_an_emptied_data_directory_is_used_neither_by_a_restored_node_
         put(node, "key", "later");
     }
     node.terminate();
-    fs::remove_dir_all(&node.data_dir).unwrap();
+    let aside = cluster.dir.join("aside");
+    fs::rename(&node.data_dir, &aside).unwrap();
     konsulctl::run_ok(node, &format!("snapshot restore {archive} --empty-host --config {}", node.config.display()));
     node.start();
     cluster.wait_healthy();
     assert_eq!(konsulctl::run_ok(node, "kv get key"), "archived");
+
+    node.terminate();
+    fs::remove_dir_all(&node.data_dir).unwrap();
+    fs::rename(&aside, &node.data_dir).unwrap();
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(konsulctl::run_ok(node, "kv get key"), "later");
 
     node.terminate();
     fs::remove_dir_all(&node.data_dir).unwrap();
