@@ -145,7 +145,12 @@ impl<'c> Session<'c> {
             self.id.replace(found.id);
             return Ok(());
         }
-        self.create().await?;
+        // An earlier attempt may have moved the lock, although its response was lost.
+        let has_session =
+            !self.id().is_empty() && self.renew(&self.context.client).await.context("renew the session")?;
+        if !has_session {
+            self.create().await?;
+        }
         self.take_over(lock).await.context("move the lock to a new session")?;
         self.destroy(&lock.session).await;
         Ok(())
