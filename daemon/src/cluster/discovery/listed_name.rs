@@ -1,5 +1,6 @@
 //! A name that discovery lists, and the number of hosts behind it.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 /// The target of an SRV record, a seed, or an instance.
@@ -36,16 +37,20 @@ impl ListedName {
     }
 }
 
-/// Removes the names that repeat an earlier one, or only its addresses. Several methods may list the same host.
+/// Removes the addresses, and the names without one, that an earlier entry has. Several methods may list the same host.
 pub fn without_repeats(names: Vec<ListedName>) -> Vec<ListedName> {
-    let mut kept: Vec<ListedName> = Vec::new();
-    for listed in names {
-        let is_repeated = if listed.addresses.is_empty() {
-            kept.iter().any(|earlier| earlier.name == listed.name)
+    let mut seen = BTreeSet::new();
+    let mut kept = Vec::new();
+    for mut listed in names {
+        let is_new = if listed.addresses.is_empty() {
+            // A seed has its port in its name, and the target of an SRV record does not.
+            let host = listed.name.rsplit_once(':').map_or(listed.name.as_str(), |(host, _)| host);
+            seen.insert(host.to_owned())
         } else {
-            listed.addresses.iter().all(|address| kept.iter().any(|earlier| earlier.addresses.contains(address)))
+            listed.addresses.retain(|address| seen.insert(address.clone()));
+            !listed.addresses.is_empty()
         };
-        if !is_repeated {
+        if is_new {
             kept.push(listed);
         }
     }
@@ -82,7 +87,9 @@ mod tests {
     fn a_host_that_two_methods_list_counts_once() {
         let seed = ListedName::of_address("10.0.0.1:8300".to_owned());
         let missing = ListedName::unresolved("n2.example.net");
-        let names = vec![listed(&["10.0.0.1", "fd00::1"]), missing.clone(), seed, missing.clone()];
-        assert_eq!(without_repeats(names), [listed(&["10.0.0.1", "fd00::1"]), missing]);
+        let missing_seed = ListedName::unresolved("n2.example.net:8300");
+        let both = listed(&["10.0.0.1", "fd00::1"]);
+        let names = vec![both.clone(), missing.clone(), seed, missing_seed, listed(&["10.0.0.1", "10.0.0.3"])];
+        assert_eq!(without_repeats(names), [both, missing, listed(&["10.0.0.3"])]);
     }
 }
