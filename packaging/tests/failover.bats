@@ -234,6 +234,10 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   on $STANDBY systemctl restart sysv
   wait_until "the status names both keys" 30 problem_has sysv "key konsul/locks/sysv, but KEY is konsul/locks/typo"
   is_in_dns $ACTIVE sysv
+  # The other host must not use the gap of a restart.
+  on $ACTIVE sh -c 'systemctl stop sysv && sleep 5 && systemctl start sysv'
+  wait_until "the first host has the service again" 30 is_in_dns $ACTIVE sysv
+  [[ $(property $STANDBY ActiveState sysv) == inactive ]]
   on $STANDBY sh -c "rm /etc/konsul/failover-sysv.conf && systemctl stop sysv && mv $drop_in /root/ && systemctl daemon-reload"
   wait_until "the host is stopped" 30 has_state $STANDBY stopped sysv
   # The watcher would fail the test if both hosts ran the service.
@@ -317,6 +321,22 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   on 2 sh -c "systemctl daemon-reload && systemctl start '$name'"
   wait_until "it has the variables" 30 on 2 grep second/pair /run/key
   on 2 systemctl stop "$name"
+}
+
+@test "a standby waits for the longer TTL of a holder whose key is deleted during a partition" {
+  local drop_in=/run/systemd/system/konsul-failover@worker.service.d/ttl.conf
+  find_pair
+  printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock ${KEY} --standby --unit %i.service --failover-after 30s --ttl 35s' |
+    put_file $ACTIVE $drop_in
+  on $ACTIVE sh -c 'systemctl daemon-reload && systemctl restart worker'
+  wait_until "the key names the time" 30 eval '[[ $(on 1 konsulctl kv get konsul/locks/worker) == *stops_within_s\":48* ]]'
+  serves_within 30 $ACTIVE worker
+  event
+  cut_off $ACTIVE
+  on 1 konsulctl kv delete konsul/locks/worker
+  serves_within 60 $STANDBY worker
+  reconnect $ACTIVE
+  on $ACTIVE sh -c "rm $drop_in && systemctl daemon-reload && systemctl restart worker"
 }
 
 @test "with a TTL beyond the longest lock delay, the removal of a host that is cut off frees no lock" {

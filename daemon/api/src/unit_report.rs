@@ -20,7 +20,9 @@ const FAILED_START_TEXT: &str =
     "; the last start of the service on this host has failed, and `systemctl restart` clears this";
 
 /// The beginnings of the names of the holder units that run a service on one host at a time.
-const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", "konsul-lock@"];
+const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", LOCK_HOLDER_PREFIX];
+/// That of the holder whose lock does not follow health.
+pub const LOCK_HOLDER_PREFIX: &str = "konsul-lock@";
 
 /// Returns the service that this unit guards, if it is the holder unit of a standby pair.
 pub fn guarded_service(unit: &str) -> Option<&str> {
@@ -85,7 +87,7 @@ pub struct UnitReport<'t> {
     pub text: &'t str,
     /// The state.
     pub state: UnitState,
-    /// The name of the unit; empty: the report is that unit's own status line, or comes from a host of 1.0.0.
+    /// The name of the unit; empty: the report is that unit's own status line, or a sentence of 1.0.0 without it.
     pub unit: &'t str,
     /// The key that an active holder has locked, as a [`key_word`]; empty: unknown.
     pub key: &'t str,
@@ -118,6 +120,11 @@ impl<'t> UnitReport<'t> {
         if text.starts_with(STANDBY_TEXT) && text.ends_with(FAILED_START_TEXT) {
             let cause = FAILED_START_TEXT.trim_start_matches("; ");
             return Some(UnitReport { cause, ..UnitReport::new(UnitState::Failed, text) });
+        }
+        if let Some(unit) = text.strip_suffix(": active (running)")
+            && unit.starts_with(LOCK_HOLDER_PREFIX)
+        {
+            return Some(UnitReport { unit, ..UnitReport::new(UnitState::Active, text) });
         }
         let beginnings = [
             (STANDBY_TEXT, UnitState::Standby),
@@ -189,6 +196,7 @@ mod tests {
             ),
             ("draining before its stop (a.service)", Some(UnitState::Draining)),
             ("a change is not applied: the command has failed", Some(UnitState::Unapplied)),
+            ("konsul-lock@a.service: active (running)", Some(UnitState::Active)),
             ("a.service: inactive (dead)", None),
             ("text [state=of-a-newer-version]", None),
             ("text [state=standby newer=value]", Some(UnitState::Standby)),

@@ -1,6 +1,7 @@
 //! Waits for a lock, and decides what its key says about the previous holder.
 
 use super::{
+    holder,
     lease::{LOCK_DELAY_MAX, Uptime},
     period::Schedule,
     session::{CONSUL_LOCK_FLAGS, Expected, HeldLock, LockResponse, RETRY_DELAY, Session, may_elect_leader_soon},
@@ -49,7 +50,7 @@ enum Attempt {
     Deleted,
 }
 
-/// The value of a key while a service holds it that needs longer to stop than any lock delay. A release replaces it.
+/// The value of a key while a service holds it that needs longer to stop than by default. A release replaces it.
 #[derive(Serialize, Deserialize)]
 struct SlowHolder {
     holder: String,
@@ -80,7 +81,7 @@ impl Predecessor {
     fn time_to_stop(self, fencing_token: u64, successor_stops_within: Duration) -> Duration {
         // The token also counts the holders that a deleted key has forgotten. A deletion has no lock delay.
         if self.lock_index == 0 && fencing_token > 1 {
-            return self.stops_within.max(successor_stops_within);
+            return self.stops_within.max(successor_stops_within).max(holder::LEASE.stops_within());
         }
         self.stops_within.saturating_sub(LOCK_DELAY_MAX)
     }
@@ -318,7 +319,7 @@ impl<'c> Contender<'c> {
         if let Some(standby) = self.standby {
             self.predecessor = Some(Predecessor::of(entry, self.predecessor));
             if holder.is_some() {
-                standby.note_held();
+                standby.note_held_by_other();
                 // A held key is tried too, because only that shows whether the token may lock it.
                 return Ok(None);
             }
@@ -338,14 +339,14 @@ impl<'c> Contender<'c> {
         Ok(Some(Attempt::Decided(Acquisition::AlreadyRun(run))))
     }
 
-    /// Returns the value for the key if a successor has to wait beyond the lock delay for this service to stop. The time also covers the
+    /// Returns the value for the key if a successor cannot assume how long this service needs to stop. The time also covers the
     /// predecessor, because this session may end before the predecessor has stopped.
     fn slow_holder(&self) -> Option<SlowHolder> {
         // This value is only for a service under `--standby`.
         self.standby?;
         let predecessor_time = self.predecessor.map_or(Duration::ZERO, |predecessor| predecessor.stops_within);
         let time = self.session.lease().stops_within().max(predecessor_time);
-        if time <= LOCK_DELAY_MAX {
+        if time <= holder::LEASE.stops_within() {
             return None;
         }
         let rounded_up_s = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
@@ -392,6 +393,7 @@ mod tests {
             ("a slow holder has released it", vec![entry(4, slow), entry(4, "n2, process 7")], 5, 0),
             ("the session of a slow holder has ended", vec![entry(4, slow)], 5, 40),
             ("the key of a slow holder was deleted", vec![entry(4, slow), None], 5, 100),
+            ("its lock delay has covered the stop", vec![entry(4, &slow.replace("100", "53"))], 5, 0),
         ] {
             let found = reads.iter().fold(None, |earlier, entry| Some(Predecessor::of(entry.as_ref(), earlier)));
             let time = found.unwrap().time_to_stop(fencing_token, Duration::from_secs(24));

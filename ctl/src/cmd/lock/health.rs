@@ -10,9 +10,12 @@ use anyhow::bail;
 use konsul_api::{
     availability::{CheckFacts, InstanceState},
     catalog::{Check, Instance, LIVENESS_CHECK_ID, is_maintenance_check},
-    unit_report::{UnitReport, UnitState, guarded_service, key_word, text_of},
+    unit_report::{LOCK_HOLDER_PREFIX, UnitReport, UnitState, guarded_service, key_word, text_of},
 };
-use std::{cell::OnceCell, time::Duration};
+use std::{
+    cell::{OnceCell, RefCell},
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 /// Interval between two reads while the service runs.
@@ -51,10 +54,42 @@ pub(super) struct OwnInstance {
 }
 
 /// A host that runs the service under another key, so that no lock keeps the two apart.
+#[derive(Debug, Clone)]
 pub(super) struct Rival {
     pub(super) description: String,
-    /// Whether its key sorts first. If both hosts have started the service, only the other one stops it.
+    /// Whether this host has to stop the service if both have started it.
     has_precedence: bool,
+}
+
+/// The holder on another host that runs the service.
+#[derive(Debug, PartialEq, Eq)]
+struct ActiveHolder {
+    key: String,
+    /// Whether it looks for rivals itself.
+    can_yield: bool,
+}
+
+impl ActiveHolder {
+    /// Returns the holder of this instance if it is active, and guards the same service as `own_unit`.
+    fn of(instance: &Instance, own_unit: &str) -> Option<ActiveHolder> {
+        // The last report of a silent host says nothing about the present.
+        if instance.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical") {
+            return None;
+        }
+        instance.checks.iter().find_map(|check| ActiveHolder::from_output(&check.output, own_unit))
+    }
+
+    fn from_output(output: &str, own_unit: &str) -> Option<ActiveHolder> {
+        let UnitReport { state, unit, key, .. } = UnitReport::parse(output)?;
+        let service = guarded_service(unit)?;
+        if state != UnitState::Active || Some(service) != guarded_service(own_unit) {
+            return None;
+        }
+        // A holder of 1.0.0 does not report its key, which its unit derives from the name.
+        let key =
+            if key.is_empty() { format!("{}/lock", service.trim_end_matches(".service")) } else { key.to_owned() };
+        Some(ActiveHolder { key, can_yield: !unit.starts_with(LOCK_HOLDER_PREFIX) })
+    }
 }
 
 impl OwnInstance {
@@ -74,12 +109,14 @@ pub(super) struct Health<'c> {
     /// How long the instance may be critical.
     grace: Duration,
     host: OnceCell<String>,
+    /// A rival that has kept this host from starting the service. It still counts while it is away, because it may only be restarting.
+    known_rival: RefCell<Option<Rival>>,
     client: &'c Client,
 }
 
 impl<'c> Health<'c> {
     pub(super) fn new(holder: String, key: &str, grace: Duration, client: &'c Client) -> Health<'c> {
-        Health { holder, key: key_word(key), grace, host: OnceCell::new(), client }
+        Health { holder, key: key_word(key), grace, host: OnceCell::new(), known_rival: RefCell::default(), client }
     }
 
     /// Reads the instance that has the check of this holder, and the instances of the same service on other hosts.
@@ -102,31 +139,33 @@ impl<'c> Health<'c> {
         Ok(OwnInstance {
             checks,
             other_states: others.iter().map(|instance| InstanceState::of(&instance.checks)).collect(),
-            rival: others.iter().find_map(|instance| self.as_rival(instance)),
+            rival: self.find_rival(&others),
         })
+    }
+
+    /// Keeps this host from taking the lock until another one runs the service under the same key, or until this holder is restarted.
+    pub(super) fn remember(&self, rival: Rival) {
+        self.known_rival.replace(Some(rival));
     }
 
     fn is_check_of_holder(&self, check: &Check) -> bool {
         UnitReport::parse(&check.output).is_some_and(|report| report.unit == self.holder)
     }
 
-    /// Returns a rival if this instance reports that it runs the same service under another key. The smaller key has precedence.
-    fn as_rival(&self, instance: &Instance) -> Option<Rival> {
-        // The last report of a silent host says nothing about the present.
-        if instance.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical") {
-            return None;
+    fn find_rival(&self, others: &[Instance]) -> Option<Rival> {
+        for instance in others {
+            let Some(ActiveHolder { key, can_yield }) = ActiveHolder::of(instance, &self.holder) else { continue };
+            if key == self.key {
+                self.known_rival.take();
+                continue;
+            }
+            let description = format!(
+                "{} runs the service under the key {key}, but KEY is {} on this host; correct that, and restart the service",
+                instance.node.node, self.key
+            );
+            return Some(Rival { description, has_precedence: !can_yield || key < self.key });
         }
-        let service = guarded_service(&self.holder);
-        let mut reports = instance.checks.iter().filter_map(|check| UnitReport::parse(&check.output));
-        let UnitReport { state, key, .. } = reports.find(|report| guarded_service(report.unit) == service)?;
-        if state != UnitState::Active || key.is_empty() || key == self.key {
-            return None;
-        }
-        let host = &instance.node.node;
-        Some(Rival {
-            description: format!("{host} runs the service under the key {key}, but KEY is {} on this host", self.key),
-            has_precedence: key < self.key.as_str(),
-        })
+        self.known_rival.borrow().clone()
     }
 
     /// Returns when another host should run the service: a rival has precedence, or a standby can take over while this instance is in
@@ -176,5 +215,24 @@ impl<'c> Health<'c> {
         let output: String = line.trim_end_matches([':', ' ']).chars().take(OUTPUT_CHARS_MAX).collect();
         let cause = format!("the check {} was critical for {:?}: {output}", check.id, self.grace);
         if check.is_of_host { Handover::HostFailing(cause) } else { Handover::InstanceFailing(cause) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_active_holder_of_either_recipe_and_version_is_recognised() {
+        for (output, expected) in [
+            ("text [state=active unit=konsul-failover@a.service key=k]", Some(("k", true))),
+            ("text [state=active unit=konsul-lock@a.service key=k]", Some(("k", false))),
+            ("konsul-lock@a.service: active (running)", Some(("a/lock", false))),
+            ("text [state=standby unit=konsul-lock@a.service]", None),
+            ("text [state=active unit=konsul-lock@b.service key=k]", None),
+        ] {
+            let expected = expected.map(|(key, can_yield)| ActiveHolder { key: key.to_owned(), can_yield });
+            assert_eq!(ActiveHolder::from_output(output, "konsul-failover@a.service"), expected, "{output}");
+        }
     }
 }

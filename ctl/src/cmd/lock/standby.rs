@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long a free lock is left to the hosts that are ready. They notice it within milliseconds.
 const PRECEDENCE_TIME: Duration = Duration::from_secs(2);
+/// If another host has kept the lock this long, it is not failing in turns with this one, so there is no need for a back-off.
+const LASTING_HOLD_TIME: Duration = Duration::from_secs(10);
 /// Interval between two looks at the record of a failure, which an operator may have cleared.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two searches for a defect, without and with a known defect.
@@ -61,6 +63,7 @@ pub(super) struct Standby<'c> {
     pub(super) health: Option<Health<'c>>,
     status: RefCell<Status>,
     free_lock: Cell<Option<FreeLock>>,
+    held_by_other_since: Cell<Option<Instant>>,
 }
 
 impl<'c> Standby<'c> {
@@ -81,6 +84,7 @@ impl<'c> Standby<'c> {
             failures: FailureRecord::new(service, runtime_directory, context.output),
             status: RefCell::default(),
             free_lock: Cell::new(None),
+            held_by_other_since: Cell::new(None),
         })
     }
 
@@ -160,7 +164,7 @@ impl<'c> Standby<'c> {
 
     /// Stops reporting, because the caller reports that it has the lock.
     pub(super) fn end_waiting(&self) {
-        self.note_held();
+        self.free_lock.set(None);
         let mut status = self.status.borrow_mut();
         *status = Status { defect: status.defect.take(), ..Status::default() };
     }
@@ -205,6 +209,10 @@ impl<'c> Standby<'c> {
     /// failing check waits until their precedence is over.
     pub(super) async fn may_take(&self, modify_index: u64) -> bool {
         let is_open_to_all = self.is_precedence_over(modify_index);
+        // The other host may have handed over to this one, and does so only once.
+        if self.held_by_other_since.take().is_some_and(|since| since.elapsed() >= LASTING_HOLD_TIME) {
+            self.failures.end_back_off();
+        }
         if let Some(failure) = self.failures.read() {
             let may_retry = is_open_to_all && failure.is_retry_due(now_ms());
             if !may_retry {
@@ -214,7 +222,8 @@ impl<'c> Standby<'c> {
         let state = match &self.health {
             Some(health) => match health.own_instance().await {
                 Ok(OwnInstance { rival: Some(rival), .. }) => {
-                    self.set_defect(Some(rival.description));
+                    self.set_defect(Some(rival.description.clone()));
+                    health.remember(rival);
                     return false;
                 }
                 Ok(instance) => instance.state_as_standby(),
@@ -226,9 +235,12 @@ impl<'c> Standby<'c> {
         is_eligible && self.service.require_loaded().await.is_ok()
     }
 
-    /// Records that a session holds the key. Each deleted key has the same index, so the index alone does not show a new vacancy.
-    pub(super) fn note_held(&self) {
+    /// Records that another session holds the key. Each deleted key has the same index, so the index alone does not show a new vacancy.
+    pub(super) fn note_held_by_other(&self) {
         self.free_lock.set(None);
+        if self.held_by_other_since.get().is_none() {
+            self.held_by_other_since.set(Some(Instant::now()));
+        }
     }
 
     /// Records that the lock delay is running, so that ready hosts also get their precedence after it.
