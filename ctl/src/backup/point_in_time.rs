@@ -22,7 +22,7 @@ use super::{
 use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    file::{ScratchFile, private_dir_in, scratch_dir},
+    file::{ScratchDir, ScratchFile, scratch_dir},
     format::{duration::now_ms, shell},
     output::count_with_noun,
 };
@@ -360,7 +360,7 @@ impl PointInTimeSearch<'_> {
     /// Replays the archived log on top of `archive`, the opened file of `base_archive`. If that log ends before the target, the replay is
     /// repeated with the entries that the node still has.
     async fn replay(&self, base_archive: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
-        let dir = private_dir_in(scratch_dir())?;
+        let dir = ScratchDir::create_in(scratch_dir())?;
         let log = self.backups.log_after(base_archive, self.target);
         let damaged_segments = self.fetch_segments(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");

@@ -169,8 +169,8 @@ async fn abort_and_wait<'a>(
 
 fn explain_failure(error: ClientError, how: RestoreOptions) -> anyhow::Error {
     if !how.dry_run && matches!(error, ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) {
-        let advice = "the outcome of the restore is unknown. Repeat the command only if `konsulctl audit` does not \
-                      show this restore as ok";
+        let advice = "the outcome of the restore is unknown, and it may still be running. Repeat the command only if \
+                      `konsulctl audit` does not show this restore as ok";
         return anyhow::Error::from(error).context(advice);
     }
     match error.status() {

@@ -6,7 +6,7 @@ mod scratch;
 
 pub(crate) use handle::DirHandle;
 pub(crate) use output::{AtomicFile, Destination, Stream, parent_dir};
-pub(crate) use scratch::{ScratchFile, private_dir_in, scratch_dir};
+pub(crate) use scratch::{ScratchDir, ScratchFile, private_dir_in, scratch_dir};
 
 use anyhow::Context as _;
 use konsul_api::text;

@@ -6,8 +6,12 @@ use rustix::fs::{Access, StatVfs, access, fstatvfs, statvfs};
 use std::{
     env, fs,
     io::{self, Read, Write as _},
-    os::{fd::AsRawFd as _, unix::fs::PermissionsExt as _},
+    os::{
+        fd::AsRawFd as _,
+        unix::{fs::PermissionsExt as _, process::CommandExt as _},
+    },
     path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
     sync::LazyLock,
 };
 use tempfile::TempDir;
@@ -46,6 +50,37 @@ pub(crate) fn private_dir_in(parent: &Path) -> anyhow::Result<TempDir> {
     let dir =
         tempfile::Builder::new().prefix("konsulctl.").permissions(fs::Permissions::from_mode(0o700)).tempdir_in(parent);
     dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))
+}
+
+/// Such a directory for data that is large or decrypted, and must not outlive this process.
+pub(crate) struct ScratchDir {
+    dir: TempDir,
+    /// Removes the directory when its input ends, so also if a signal ends this process. `None`: there is no shell, as in the image.
+    remover: Option<Child>,
+}
+
+impl ScratchDir {
+    pub(crate) fn create_in(parent: &Path) -> anyhow::Result<ScratchDir> {
+        let dir = private_dir_in(parent)?;
+        let mut remover = Command::new("/bin/sh");
+        remover.args(["-c", r#"read -r _; rm -rf -- "$0""#]).arg(dir.path());
+        // In a process group of its own, Ctrl-C does not reach it.
+        remover.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(ScratchDir { remover: remover.spawn().ok(), dir })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.dir.path()
+    }
+}
+
+impl Drop for ScratchDir {
+    fn drop(&mut self) {
+        // Waiting closes its input first.
+        if let Some(remover) = &mut self.remover {
+            drop(remover.wait());
+        }
+    }
 }
 
 /// A temporary file that loses its name before the first byte is written.
@@ -126,6 +161,16 @@ impl ScratchFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_temporary_directory_is_removed_without_the_help_of_its_process() {
+        let parent = tempfile::tempdir().unwrap();
+        let mut dir = ScratchDir::create_in(parent.path()).unwrap();
+        fs::write(dir.path().join("segment"), "secret").unwrap();
+        // The end of this process would close that input, too.
+        dir.remover.take().unwrap().wait().unwrap();
+        assert!(!dir.path().exists());
+    }
 
     #[test]
     fn other_users_cannot_enter_a_temporary_directory() {
