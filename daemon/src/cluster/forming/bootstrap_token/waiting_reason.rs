@@ -59,7 +59,11 @@ fn describe_silent_names(election: &Election) -> Option<String> {
     if names.is_empty() {
         return None;
     }
-    Some(format!("no answer from {}: start these hosts, or remove stale entries from discovery", names.join(", ")))
+    Some(format!(
+        "no answer from {}: check these hosts, their addresses and firewalls, and remove an entry from \
+         discovery only if its host is gone for good",
+        names.join(", ")
+    ))
 }
 
 /// Names a node that answers, but cannot be in a cluster with this one.
