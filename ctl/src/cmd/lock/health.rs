@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between two reads while the service runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a rival still counts after it was last seen. It may only be restarting.
+const RIVAL_MEMORY: Duration = Duration::from_secs(120);
 /// The longest part of a check's output that becomes the cause of a failure.
 const OUTPUT_CHARS_MAX: usize = 150;
 
@@ -109,8 +111,8 @@ pub(super) struct Health<'c> {
     /// How long the instance may be critical.
     grace: Duration,
     host: OnceCell<String>,
-    /// A rival that has kept this host from starting the service. It still counts while it is away, because it may only be restarting.
-    known_rival: RefCell<Option<Rival>>,
+    /// The rival that was last seen while this host waited for the lock, and when.
+    known_rival: RefCell<Option<(Rival, Instant)>>,
     client: &'c Client,
 }
 
@@ -143,9 +145,14 @@ impl<'c> Health<'c> {
         })
     }
 
-    /// Keeps this host from taking the lock until another one runs the service under the same key, or until this holder is restarted.
+    /// Keeps this host from taking the lock for [`RIVAL_MEMORY`], or until another one runs the service under the same key.
     pub(super) fn remember(&self, rival: Rival) {
-        self.known_rival.replace(Some(rival));
+        self.known_rival.replace(Some((rival, Instant::now())));
+    }
+
+    pub(super) fn recent_rival(&self) -> Option<Rival> {
+        let (rival, seen_at) = self.known_rival.borrow().clone()?;
+        (seen_at.elapsed() < RIVAL_MEMORY).then_some(rival)
     }
 
     fn is_check_of_holder(&self, check: &Check) -> bool {
@@ -165,7 +172,7 @@ impl<'c> Health<'c> {
             );
             return Some(Rival { description, has_precedence: !can_yield || key < self.key });
         }
-        self.known_rival.borrow().clone()
+        None
     }
 
     /// Returns when another host should run the service: a rival has precedence, or a standby can take over while this instance is in

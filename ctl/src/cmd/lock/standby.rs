@@ -133,8 +133,9 @@ impl<'c> Standby<'c> {
         if let Err(error) = self.service.require_loaded().await {
             return Some(error.to_string());
         }
-        let error = match self.health.as_ref()?.own_instance().await {
-            Ok(instance) => return instance.rival.map(|rival| rival.description),
+        let health = self.health.as_ref()?;
+        let error = match health.own_instance().await {
+            Ok(instance) => return instance.rival.or_else(|| health.recent_rival()).map(|rival| rival.description),
             Err(error) => error,
         };
         if is_transient(&error) {
@@ -226,6 +227,7 @@ impl<'c> Standby<'c> {
                     health.remember(rival);
                     return false;
                 }
+                Ok(_) | Err(_) if health.recent_rival().is_some() => return false,
                 Ok(instance) => instance.state_as_standby(),
                 Err(_) => InstanceState::Failing,
             },
