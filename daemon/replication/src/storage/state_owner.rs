@@ -11,8 +11,8 @@ use std::path::Path;
 /// A file with the same random text in both directories.
 const ID_FILE: &str = "state-id";
 
-/// Discards a state that was written for other data. One without an id is from an earlier version, and is kept.
-pub(super) fn disown_foreign_state(config: &StorageConfig) -> io::Result<()> {
+/// Discards a state that was written for other data. One without an id is from an earlier version, and is kept if the log has a member.
+pub(super) fn disown_foreign_state(config: &StorageConfig, is_member: bool) -> io::Result<()> {
     if config.state_dir.starts_with(&config.data_dir) {
         return Ok(());
     }
@@ -30,7 +30,8 @@ pub(super) fn disown_foreign_state(config: &StorageConfig) -> io::Result<()> {
             tracing::warn!(state_dir = %config.state_dir.display(), "the state belongs to another data directory, and is discarded");
             disown_state(&config.state_dir)?;
         }
-        None => {}
+        None if is_member => {}
+        None => disown_state(&config.state_dir)?,
     }
     write_id(&config.state_dir, &id)
 }
