@@ -63,7 +63,7 @@ impl ScratchDir {
     pub(crate) fn create_in(parent: &Path) -> anyhow::Result<ScratchDir> {
         let dir = private_dir_in(parent)?;
         let mut remover = Command::new("/bin/sh");
-        remover.args(["-c", r#"read -r _; rm -rf -- "$0""#]).arg(dir.path());
+        remover.args(["-c", r#"trap "" TERM HUP; read -r _; rm -rf -- "$0""#]).arg(dir.path());
         // In a process group of its own, Ctrl-C does not reach it.
         remover.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(ScratchDir { remover: remover.spawn().ok(), dir })
