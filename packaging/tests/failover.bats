@@ -279,8 +279,10 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   kill -STOP "$init"
   cut_off $ACTIVE
   serves_within 47 $STANDBY
-  kill -CONT "$init"
+  # If systemd went on, it would run the script that stops the dead daemon, which the watcher takes for the service.
+  host_stop $ACTIVE
   reconnect $ACTIVE
+  host_boot $ACTIVE
 }
 
 @test "after a power cut, the standby takes over" {
