@@ -190,6 +190,11 @@ pub enum NodeError {
          recover rejoin -` with a token of the cluster"
     )]
     ExcludedFromCluster { data_dir: PathBuf, why: String },
+    #[error(
+        "{data_dir} has the keys of a node, but not its log: put its directory `raft` back in place of the empty one, or move all of \
+         {data_dir} away"
+    )]
+    LogMissing { data_dir: PathBuf },
     #[error("start the thread that monitors the other threads")]
     StartSupervisor { source: io::Error },
     #[error("start the thread for DNS")]
@@ -537,6 +542,9 @@ async fn open_storage(
         }
         opened => opened.map_err(failed)?,
     };
+    if storage.has_data_without_log() {
+        return Err(NodeError::LogMissing { data_dir: storage_settings.data_dir.clone() });
+    }
     if let Some(why) = &storage.startup_report.rebuild_reason {
         tracing::info!(%why, "the state is rebuilt from the newest snapshot and the log");
     }

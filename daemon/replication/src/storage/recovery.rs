@@ -170,19 +170,25 @@ impl Storage {
         self.log.is_empty()
     }
 
+    /// Whether an earlier node has left its state or a snapshot, but not its log. A state that is ahead of the log is in a snapshot by now.
+    pub fn has_data_without_log(&self) -> bool {
+        self.identity.is_none() && self.state.store().newest_snapshot().is_some()
+    }
+
     /// Moves all data of this node except its configuration aside, so that the node may join again under another id.
     pub fn quarantine(config: &StorageConfig, name: &str) -> Result<PathBuf, OpenError> {
         let aside = config.data_dir.join(name);
         durable::ensure_private_dir(&aside).map_err(file_error("make directory", &aside))?;
-        for part in ["raft", "snap", FENCE_FILE] {
+        let state = &config.state_dir;
+        if state.exists() {
+            std::fs::remove_dir_all(state).map_err(file_error("remove", state))?;
+        }
+        // The state and the snapshots go before the log, because a node does not start with them alone.
+        for part in ["snap", "raft", FENCE_FILE] {
             let from = config.data_dir.join(part);
             if from.exists() {
                 std::fs::rename(&from, aside.join(part)).map_err(file_error("move aside", &from))?;
             }
-        }
-        let state = &config.state_dir;
-        if state.exists() {
-            std::fs::remove_dir_all(state).map_err(file_error("remove", state))?;
         }
         let synced = durable::sync_dir(&config.data_dir);
         synced.map_err(|error| file_error("sync", &config.data_dir)(io::Error::other(error)))?;

@@ -4,6 +4,7 @@
 use super::generation::disown_state;
 use super::recovery::StorageConfig;
 use crate::durable;
+use crate::telemetry::chain;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -11,29 +12,28 @@ use std::path::Path;
 /// A file with the same random text in both directories.
 const ID_FILE: &str = "state-id";
 
-/// Discards a state that was written for other data. One without an id is from an earlier version, and is kept if the log has a member.
+/// Discards a state that was written for other data. Earlier versions write no ids, and their state is kept if the log has a member.
 pub(super) fn disown_foreign_state(config: &StorageConfig, is_member: bool) -> io::Result<()> {
     if config.state_dir.starts_with(&config.data_dir) {
         return Ok(());
     }
-    let id = match read_id(&config.data_dir)? {
-        Some(id) => id,
-        None => {
-            let id = uuid::Uuid::new_v4().to_string().into_bytes();
-            write_id(&config.data_dir, &id)?;
-            id
-        }
-    };
-    match read_id(&config.state_dir)? {
-        Some(of_state) if of_state == id => return Ok(()),
-        Some(_) => {
-            tracing::warn!(state_dir = %config.state_dir.display(), "the state belongs to another data directory, and is discarded");
-            disown_state(&config.state_dir)?;
-        }
-        None if is_member => {}
-        None => disown_state(&config.state_dir)?,
+    let of_data = read_id(&config.data_dir)?;
+    let of_state = read_id(&config.state_dir)?;
+    if of_data.is_some() && of_data == of_state {
+        return Ok(());
     }
-    write_id(&config.state_dir, &id)
+    if of_state.is_some() {
+        tracing::warn!(state_dir = %config.state_dir.display(), "the state belongs to another data directory, and is discarded");
+    }
+    if of_data != of_state || !is_member {
+        disown_state(&config.state_dir)?;
+    }
+    let id = of_data.unwrap_or_else(|| uuid::Uuid::new_v4().to_string().into_bytes());
+    // A node has to start on a full disk. A missing id only costs a rebuild of the state.
+    if let Err(error) = write_id(&config.state_dir, &id).and_then(|()| write_id(&config.data_dir, &id)) {
+        tracing::warn!(error = chain(&error), "cannot record to which data directory the state belongs");
+    }
+    Ok(())
 }
 
 fn read_id(dir: &Path) -> io::Result<Option<Vec<u8>>> {

@@ -103,6 +103,11 @@ fn a_state_outside_the_data_directory_is_not_used_with_restored_exchanged_or_emp
     assert_eq!(konsulctl::run_ok(node, "kv get key"), "later");
 
     node.terminate();
+    fs::remove_dir_all(node.data_dir.join("raft")).unwrap();
+    node.start();
+    node.wait_log(&["has the keys of a node, but not its log"]);
+    node.wait_exit();
+
     fs::remove_dir_all(&node.data_dir).unwrap();
     node.start();
     cluster.wait_healthy();
