@@ -55,7 +55,7 @@ pub(crate) fn private_dir_in(parent: &Path) -> anyhow::Result<TempDir> {
 /// Such a directory for data that is large or decrypted, and must not outlive this process.
 pub(crate) struct ScratchDir {
     dir: TempDir,
-    /// Removes the directory when its input ends, so also if a signal ends this process. `None`: there is no shell, as in the image.
+    /// Removes the directory when its input ends, so also if a signal ends this process. `None` without a shell, as in the image.
     remover: Option<Child>,
 }
 

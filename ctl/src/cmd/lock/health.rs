@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 /// Interval between two reads while the service runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a rival still counts after it was last seen. It may only be restarting.
-const RIVAL_MEMORY: Duration = Duration::from_secs(120);
+const RIVAL_RETENTION: Duration = Duration::from_secs(120);
 /// The longest part of a check's output that becomes the cause of a failure.
 const OUTPUT_CHARS_MAX: usize = 150;
 
@@ -145,14 +145,14 @@ impl<'c> Health<'c> {
         })
     }
 
-    /// Keeps this host from taking the lock for [`RIVAL_MEMORY`], or until another one runs the service under the same key.
+    /// Keeps this host from taking the lock for [`RIVAL_RETENTION`], or until another one runs the service under the same key.
     pub(super) fn remember(&self, rival: Rival) {
         self.known_rival.replace(Some((rival, Instant::now())));
     }
 
     pub(super) fn recent_rival(&self) -> Option<Rival> {
         let (rival, seen_at) = self.known_rival.borrow().clone()?;
-        (seen_at.elapsed() < RIVAL_MEMORY).then_some(rival)
+        (seen_at.elapsed() < RIVAL_RETENTION).then_some(rival)
     }
 
     fn is_check_of_holder(&self, check: &Check) -> bool {

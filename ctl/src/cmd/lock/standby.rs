@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 /// How long a free lock is left to the hosts that are ready. They notice it within milliseconds.
 const PRECEDENCE_TIME: Duration = Duration::from_secs(2);
-/// If another host has kept the lock this long, it is not failing in turns with this one, so there is no need for a back-off.
+/// If another host has kept the lock this long, it is not failing in turns with this one, which ends the back-off.
 const LASTING_HOLD_TIME: Duration = Duration::from_secs(10);
 /// Interval between two looks at the record of a failure, which an operator may have cleared.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -90,7 +90,7 @@ impl Storage {
         let state_failed = |source| OpenError::State { source };
         let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
         let state_lock = lock_state_dir(&config.state_dir)?;
-        disown_foreign_state(config, log.identity.is_some())
+        disown_foreign_state(&config.data_dir, &config.state_dir, log.identity.is_some())
             .map_err(file_error("check the owner of", &config.state_dir))?;
         let generations = generations.with_held_fds(config.held_state_dir_fds.clone());
         let state_dir_for_fd_store =

@@ -163,7 +163,7 @@ impl LinkForwarder {
     /// Returns the reply to a query whose answer is unknown. It tells an agent whether its own last answer is still permitted.
     fn failure(&self, consensus: &Consensus, DeferredQuery { request, reply }: &DeferredQuery) -> LinkReply {
         if self.store.borrow().is_last_reply_name_error(&request.question) {
-            // The agent's last answer may be from before the removal of the service.
+            // The agent's last answer may be older than the removal of the service.
             return server_failure(request).into();
         }
         let link = match reply.link_question.as_deref().map(|question| &question.target) {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Tells whether the client still waits. It is first polled when the whole body has arrived.
+/// Returns whether the client still waits. It is first polled when the whole body has arrived.
 pub(crate) type ClientCheck = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
 
 #[derive(Debug, thiserror::Error)]
