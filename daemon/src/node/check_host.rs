@@ -56,6 +56,7 @@ fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
     if open.is_empty() {
         return Vec::new();
     }
+    let is_in_unit = env::var_os(UNIT_DIRECTORIES_VARIABLE).is_some();
     let mut mistakes = Vec::new();
     for address in required_addresses(config, is_server) {
         if open.contains(&address) {
@@ -65,8 +66,9 @@ fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
         let is_mistake = match source.kind() {
             // The running node may itself hold the port, with another IP address.
             ErrorKind::AddrInUse => open.iter().all(|own| own.port() != address.port()),
-            // The node binds only the issuer's addresses itself. systemd opens the others, with privileges, and also if the host does not
-            // have the address yet.
+            ErrorKind::AddrNotAvailable if !is_in_unit => true,
+            // In its unit, the node binds only the issuer's addresses itself. systemd opens the others, with privileges, and also if the
+            // host does not have the address yet.
             _ => config.http.https.issuer_listen.contains(&address),
         };
         if is_mistake {
