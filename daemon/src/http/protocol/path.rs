@@ -30,17 +30,7 @@ pub(crate) fn is_printable(path: &[u8]) -> bool {
     if path.iter().all(|b| (0x20..0x7f).contains(b)) {
         return true;
     }
-    path.utf8_chunks().flat_map(|chunk| chunk.valid().chars()).all(is_printable_char)
-}
-
-fn is_printable_char(c: char) -> bool {
-    if c.is_ascii() {
-        return (' '..='~').contains(&c);
-    }
-    // The standard library knows which characters are printable only inside its debug escapes. There, a combining
-    // mark that follows another character is not escaped, and it is printable.
-    let text = ['a', c].iter().collect::<String>();
-    text.escape_debug().nth(1) == Some(c)
+    path.utf8_chunks().flat_map(|chunk| chunk.valid().chars()).all(konsul_state::is_printable)
 }
 
 /// Returns the path without empty, `.` and `..` segments; a final slash stays. Returns `None` if the path is already clean.
@@ -115,7 +105,8 @@ mod tests {
 
     #[test]
     fn a_character_is_printable_as_in_go() {
-        for text in ["/v1/kv/a b", "/é", "/日本", "/e\u{301}", "/\u{1f600}", "/~"] {
+        for text in ["/v1/kv/a b", "/é", "/日本", "/e\u{301}", "/हिंदी", "/ที่", "/\u{1f600}", "/~"]
+        {
             assert!(is_printable(text.as_bytes()), "{text:?}");
         }
         for text in ["/\u{1}", "/\n", "/\u{7f}", "/\u{a0}", "/\u{200b}", "/\u{2028}", "/\u{feff}", "/\u{e000}"] {

@@ -8,7 +8,6 @@
 
 mod apply_with_rollback;
 mod op;
-mod quoted;
 mod results;
 
 pub use op::TxnOp;
@@ -16,13 +15,13 @@ pub use op::TxnOp;
 use crate::kv::{self, DryRun, EntryHead, WriteEffect};
 use crate::lock::SessionId;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand};
+use crate::quoted::quoted;
 use crate::rows::ROW_BYTES_MAX;
 use crate::schema::{KV, Tables};
 use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, KvWrite, NotApplied, Outcome, Proposal, StateError, TxnFailure, TxnResult, View};
 use heed::RoTxn;
-use quoted::quoted;
 use results::{ResultCollector, entry_bytes};
 
 /// The largest size of one transaction's results in the log: keys, values, and a fixed overhead for each entry. A larger

@@ -1,9 +1,11 @@
 //! Quotes text like the verb `%q` of Go. Consul's clients compare such text.
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
 use std::fmt::Write;
 
 /// Returns the quoted text.
-pub(super) fn quoted(key: &[u8]) -> String {
+pub fn quoted(key: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in key.utf8_chunks() {
         chunk.valid().chars().for_each(|c| push_quoted(&mut out, c));
@@ -32,16 +34,28 @@ fn push_quoted(out: &mut String, c: char) {
     }
 }
 
-/// Whether a character is printable. The standard library offers this only through its escapes. The character is placed after another one,
-/// because combining marks then count as printable, as in Go.
-fn is_printable(c: char) -> bool {
-    let pair: String = ['a', c].iter().collect();
-    c == '\'' || pair.escape_debug().count() == 2
+/// Returns whether a character is printable, like Go's `unicode.IsPrint`: a letter, mark, number, punctuation, symbol, or the ASCII space.
+///
+/// This decides which keys the API accepts. A newer Unicode only assigns more characters, so a stored key stays valid.
+pub fn is_printable(c: char) -> bool {
+    const UNPRINTABLE: GeneralCategoryGroup = GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
+    c == ' ' || !UNPRINTABLE.contains(CodePointMapData::<GeneralCategory>::new().get(c))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::quoted;
+    use super::{is_printable, quoted};
+
+    #[test]
+    fn marks_and_invisible_letters_are_printable_but_controls_and_separators_are_not() {
+        // A combining accent, vowel signs of Hindi and Thai, an enclosing mark, a variation selector, and the Hangul filler.
+        for c in ['\u{301}', '\u{93f}', '\u{e31}', '\u{20e3}', '\u{fe0f}', '\u{3164}', ' ', '\'', '\\'] {
+            assert!(is_printable(c), "{c:?}");
+        }
+        for c in ['\0', '\u{85}', '\u{a0}', '\u{ad}', '\u{200d}', '\u{2029}', '\u{e000}', '\u{ffff}'] {
+            assert!(!is_printable(c), "{c:?}");
+        }
+    }
 
     #[test]
     fn keys_in_error_messages_are_quoted_like_go() {
