@@ -2,7 +2,7 @@
 //! known to be near. The order of the others varies, so that clients that use the first instance are spread over all of them.
 
 use rand::seq::SliceRandom as _;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use siphasher::sip::SipHasher13;
 use std::net::IpAddr;
 
 /// Selects the host that answers the query.
@@ -17,6 +17,21 @@ pub(crate) struct ClientLocation {
     pub(crate) agent_name: Box<str>,
     /// The address of the client, if it has one.
     pub(crate) ip: Option<IpAddr>,
+}
+
+impl ClientLocation {
+    /// Returns the position of a host in this client's stable order. Every server and release has to return the same number, or watchers
+    /// would see a change whenever another server answers. So the hashed bytes are spelled out, and not left to `Hash`.
+    fn rank_of(&self, host_name: &str) -> u64 {
+        const END_OF_TEXT: &[u8] = &[0xff];
+        let address = match self.ip {
+            None => 0_u64.to_le_bytes().to_vec(),
+            Some(IpAddr::V4(ip)) => [&1_u64.to_le_bytes()[..], &0_u64.to_le_bytes(), &ip.octets()].concat(),
+            Some(IpAddr::V6(ip)) => [&1_u64.to_le_bytes()[..], &1_u64.to_le_bytes(), &ip.octets()].concat(),
+        };
+        let parts = [self.agent_name.as_bytes(), END_OF_TEXT, &address, host_name.as_bytes(), END_OF_TEXT];
+        SipHasher13::new().hash(&parts.concat())
+    }
 }
 
 /// The host whose instances come first.
@@ -86,12 +101,7 @@ impl Order {
     /// `host` returns the name and the address of an element's host.
     pub(crate) fn arrange<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
         let Some(client) = &self.stable_for else { return self.near.shuffle_near_first(elements, host) };
-        elements.sort_by_cached_key(|element| {
-            let mut hasher = DefaultHasher::new();
-            let (host_name, _) = host(element);
-            (client, host_name).hash(&mut hasher);
-            hasher.finish()
-        });
+        elements.sort_by_cached_key(|element| client.rank_of(host(element).0));
         self.near.move_to_front(elements, host);
     }
 }
@@ -100,6 +110,13 @@ impl Order {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn the_stable_order_is_the_same_in_every_release() {
+        let rank = |ip: &str| ClientLocation { agent_name: "n1".into(), ip: ip.parse().ok() }.rank_of("web1");
+        let released = [0x9b67_235b_ec61_33c3, 0x92ec_2ed0_84a5_2dc0, 0x3380_2bbf_b8f4_92ef];
+        assert_eq!(["", "10.0.0.7", "fd00::7"].map(rank), released);
+    }
 
     #[test]
     fn instances_on_the_near_host_come_first_and_the_others_are_shuffled() {

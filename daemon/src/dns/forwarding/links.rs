@@ -13,16 +13,18 @@ use crate::dns::config::DnsConfig;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::{LinkQuestion, LinkTarget, Reply};
 use crate::dns::resolver::DeferredQuery;
-use crate::link::{Access, FailoverOutcome, LinkRoute, Links, first_with_instances};
+use crate::link::{Access, FailoverOutcome, LinkRoute, Links, PERMISSIONS_HEADER, first_with_instances};
 use crate::metrics::DnsResult;
 use crate::prepared_query::{caller_of_stored_token, failover_parameter};
 use crate::raft::Consensus;
 use crate::upstream::{self, LinkGrant};
 use hickory_proto::op::{Message, MessageType, OpCode};
 use hyper::Method;
+use hyper::header::HOST;
 use konsul_api::prepared_query::PreparedQuery;
+use siphasher::sip::SipHasher13;
 use std::cell::RefCell;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::Hasher as _;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -256,8 +258,12 @@ fn dns_caller() -> Caller {
 
 /// Returns the permissions with which the other datacenter answers, as far as this server knows them.
 fn current_grant(link: &LinkRoute) -> LinkGrant {
-    let mut hasher = DefaultHasher::new();
-    link.headers.values().for_each(|value| value.as_bytes().hash(&mut hasher));
+    // An agent compares the hashes of different servers, so the hashed bytes are spelled out, in an order that the map does not choose.
+    let mut hasher = SipHasher13::new();
+    for value in [HOST, PERMISSIONS_HEADER].iter().filter_map(|name| link.headers.get(name)) {
+        hasher.write(&u64::try_from(value.len()).expect("a length fits").to_le_bytes());
+        hasher.write(value.as_bytes());
+    }
     LinkGrant { policy_index: link.policy_index(), rules_hash: hasher.finish() }
 }
 
