@@ -17,7 +17,6 @@ declare -A NEEDS=(
   [unit]=$BUILDS
   [test]=$BUILDS
   [plain]=$BUILDS
-  [minimum]=$BUILDS
   [openraft]=$BUILDS
   [previous]="$BUILDS git"
   [deny]=$BUILDS

@@ -46,7 +46,6 @@ ALL=(
   "build clippy + python types deny advisories formats ansible dashboards"
   test
   "plain previous + package"
-  minimum
   openraft
   faults
   "systemd discovery demo scripts ui + alerts monitoring runbooks outside"

@@ -36,7 +36,8 @@ run_step() {
   local session status left own=$RUN_DIR/${1/:/-}
   # Every user can write there, as in /tmp, because some of the tested programs run as nobody.
   mkdir -p "$own" && chmod 1777 "$own" || return 1
-  TMPDIR=$own CPU_TIMES=$RUN_DIR/$1.cpu setsid "$PWD/scripts/test" --in-session "$1" &
+  # npm and tsc would leave a cache of Node.js there.
+  NODE_DISABLE_COMPILE_CACHE=1 TMPDIR=$own CPU_TIMES=$RUN_DIR/$1.cpu setsid "$PWD/scripts/test" --in-session "$1" &
   session=$!
   echo "$session" >>"$RUN_DIR/sessions"
   wait "$session"

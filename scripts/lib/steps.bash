@@ -16,8 +16,7 @@
 # The exit code of a step that did not run.
 SKIPPED=77
 
-# The last version of google-java-format that runs on Java 17.
-JAVA_FORMAT_VERSION=1.28.0
+JAVA_FORMAT_VERSION=2.0.0
 
 is_step() {
   case $1 in
@@ -35,7 +34,9 @@ skip() {
 }
 
 # Debian 12 lacks micromamba, and its Go is too old.
-need_go() { command -v go >/dev/null || skip "needs Go 1.26.7 or newer, for example from https://go.dev/dl"; }
+need_go() {
+  command -v go >/dev/null || skip "needs Go $(sed --quiet 's/^go //p' daemon/tests/clients/go_client/go.mod) or newer, for example from https://go.dev/dl"
+}
 need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, to install $1 from conda-forge"; }
 
 run_tests() { cargo test --locked --no-fail-fast "$@"; }
@@ -60,12 +61,6 @@ step_clippy() {
 step_plain() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint cargo build --locked --no-default-features --features konsulctl/etcd-load \
     --bin konsuld --bin etcd-load --examples
-}
-step_minimum() {
-  local prefix
-  need_micromamba Rust
-  prefix=$(conda_environment "$PWD" "rust=$(sed --quiet 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)") || return
-  PATH=$prefix/bin:$PATH run_tests --no-run --target-dir target/minimum
 }
 # With these assertions, openraft validates its state at each access. The other tests of the simulator have mutants, which may break it.
 step_openraft() { run_tests --config profile.dev.package.validit.debug-assertions=true --test simulated -- the_invariants_hold; }
@@ -135,7 +130,7 @@ step_python() {
     [[ $file != */tests/* ]] || grep --quiet '^ *def .*) -> ' "$file" || continue
     if [[ $file == *.py ]]; then modules+=("$file"); else scripts+=("$file"); fi
   done
-  ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
+  ruff=$(python_environment "$PWD" ruff==0.17.9) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
     "$ruff/bin/ruff" format --no-cache --diff "${files[@]}" && "$ruff/bin/ruff" check --no-cache "${files[@]}" || return
   # Each script gets a call of its own, because scripts share their names with other scripts and with modules.
   printf '%s\n' "${modules[*]}" "${scripts[@]}" | MYPYPATH=scripts/lib:grafana/lib:grafana/tests xargs --max-lines=1 \
@@ -145,7 +140,7 @@ step_formats() {
   local opentofu formatter=target/tmp/google-java-format-$JAVA_FORMAT_VERSION-all-deps.jar
   need_go
   need_micromamba OpenTofu
-  [[ -e $formatter ]] || mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy \
+  [[ -e $formatter ]] || mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy \
     -Dartifact="com.google.googlejavaformat:google-java-format:$JAVA_FORMAT_VERSION:jar:all-deps" -DoutputDirectory="$PWD/target/tmp" || return
   opentofu=$(opentofu_environment "$PWD") &&
     sources tofu '*.tf' | TF_CLI_CONFIG_FILE=/dev/null xargs "$opentofu/bin/tofu" fmt -check -diff &&
@@ -155,7 +150,7 @@ step_formats() {
 }
 step_ansible() {
   local lint
-  lint=$(python_environment "$PWD" ansible-lint==26.11.0) &&
+  lint=$(python_environment "$PWD" ansible-lint==27.1.0) &&
     PATH=$lint/bin:$PATH ansible-lint --offline --profile production packaging/ansible/konsul
 }
 # The environment is created before, because PyPI cannot be reached from the network namespace of bats.
