@@ -4,15 +4,14 @@
 # The groups of scripts/bench that run before the compiler decides. The second list has those that kill servers, whose counts are lost then.
 TUNED_FOR=("keys,services,watchers,catalog,dns,tls" "many-keys")
 
-# Prints the name of the program that merges counts. It has to be as new as the LLVM of the compiler.
-merger() {
-  local compiler root own
-  compiler=$(rustc --verbose --version) root=$(rustc --print sysroot)
-  own=$root/lib/rustlib/$(sed -n 's/^host: //p' <<<"$compiler")/bin/llvm-profdata
-  # Only rustup has such directories.
-  [[ -x $own || $root != */toolchains/* ]] || rustup component add llvm-tools >&2
-  [[ -x $own ]] || own=llvm-profdata-$(sed -n 's/^LLVM version: \([0-9]*\).*/\1/p' <<<"$compiler")
-  echo "$own"
+# Sets merger to the program that merges counts. Their format changes with LLVM, so it has to be of the compiler's version.
+find_merger() {
+  local llvm
+  llvm=$(rustc --verbose --version | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+  merger=$(command -v "llvm-profdata-$llvm") && return
+  merger=$(rustc --print target-libdir)/../bin/llvm-profdata
+  [[ -x $merger ]] || rustup component add llvm-tools ||
+    fail "--tuned needs llvm-profdata-$llvm, and rustup could not add it; install LLVM $llvm, or give the --counts of an earlier build"
 }
 
 # build_tuned GIVEN LAST_STAGE DIR COMMAND...: runs a build of cargo twice. The first programs count how often each part of the code runs while
@@ -35,7 +34,7 @@ build_tuned() {
       # Programs that ran during the build have counted, too.
       rm -rf "$counting/raw" "$counting"/*.counts
       for groups in "${TUNED_FOR[@]}"; do scripts/bench --bin "$counting/release" --against none --quick --only "$groups" >&2; done
-      "$(merger)" merge --sparse --output="$counts.new" "$counting/raw"
+      "$merger" merge --sparse --output="$counts.new" "$counting/raw"
       mv "$counts.new" "$counts"
     fi
   fi
