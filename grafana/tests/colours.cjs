@@ -5,9 +5,6 @@
 const assert = require("node:assert");
 const { readFileSync } = require("node:fs");
 const { createInterface } = require("node:readline");
-// The library reads optional settings from these objects of a browser.
-globalThis.window = new EventTarget();
-globalThis.navigator ??= { languages: ["en"] };
 const grafana = require("@grafana/data");
 const { theme, frames, tiles } = require("./display.cjs")(grafana);
 

@@ -291,7 +291,7 @@ def thread_file(task, name):
     """Returns an empty text if the thread has ended."""
     try:
         return (task / name).read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

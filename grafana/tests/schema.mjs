@@ -1,7 +1,7 @@
-// Holds dashboards against the types that Grafana publishes (@grafana/schema), of two of its versions.
+// Holds dashboards against the types that Grafana publishes (@grafana/schema), of three of its versions.
 //
 // usage: node schema.mjs FILE...     exits with 1 and one line per fault if there is one
-import { readFileSync, writeFileSync, mkdtempSync, rmSync } from "node:fs";
+import { existsSync, readFileSync, writeFileSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
@@ -9,7 +9,8 @@ import Ajv from "ajv";
 import { createGenerator } from "ts-json-schema-generator";
 
 const here = dirname(fileURLToPath(import.meta.url));
-const VERSIONS = { "10.4.19": "schema104", "11.6.0": "schema116" };
+// The latest version, and older ones that operators still run.
+const VERSIONS = { "10.4.19": "schema104", "11.6.0": "schema116", "13.2.3": "schema132" };
 // Grafana's names of the panels that are used: kind of panel, package below composable/, file, has custom fields.
 const PANELS = {
   stat: ["stat/panelcfg/x/StatPanelCfg", false],
@@ -22,11 +23,14 @@ const FILLED_IN = new Set(["showPercentChange", "wideLayout", "percentChangeColo
 // A validator for one type of a version's declarations. One generator each: all of them are named `Options`.
 function validator(scratch, pack, module, type, additionalProperties) {
   const path = join(scratch, `${pack}-${module}-${type}`.replaceAll(/[^\w]/g, "_") + ".ts");
-  const from = join(here, "node_modules", pack, "dist/esm/raw", `${module}_types.gen`);
+  // Newer versions have their types in a directory of their own, under other names.
+  const dist = join(here, "node_modules", pack, "dist");
+  const [root, file] = existsSync(join(dist, "types")) ? ["types", join(dirname(module), "types.gen")] : ["esm", `${module}_types.gen`];
+  const from = join(dist, root, "raw", file);
   writeFileSync(path, `import type { ${type} } from ${JSON.stringify(from)};\nexport type T = ${type};\n`);
   // Inside, a version imports itself by the name that it is not installed under here.
   const tsconfig = join(scratch, `${pack}.json`);
-  const paths = { "@grafana/schema": [join(here, "node_modules", pack, "dist/esm/index.d.ts")] };
+  const paths = { "@grafana/schema": [join(dist, root, "index.d.ts")] };
   const compilerOptions = { moduleResolution: "node", module: "esnext", target: "es2022", strict: true, paths };
   writeFileSync(tsconfig, JSON.stringify({ compilerOptions, files: [path] }));
   const config = { path, tsconfig, type: "T", skipTypeCheck: true, expose: "none", topRef: false, additionalProperties };
