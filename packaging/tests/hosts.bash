@@ -53,7 +53,7 @@ root_of() {
 own_version() { sed --quiet '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' "$REPO/Cargo.toml" | sed 's/-/~/'; }
 
 # Prints the path of a virtual environment with Ansible and a parser for YAML.
-ansible_environment() { python_environment "$REPO" ansible-core==2.19.15; }
+ansible_environment() { python_environment "$REPO" ansible-core==2.22.1; }
 
 # Starts three hosts, or those in $HOSTS, for one file of tests. Their names begin with $1. The hosts in $2… have separate disks.
 hosts_up() {

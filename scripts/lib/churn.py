@@ -60,7 +60,7 @@ class Churn:
                 connection.request(method, path, None if body is None else json.dumps(body))
                 response = connection.getresponse()
                 text = response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 connection.close()
                 raise
             if response.status != 200:

@@ -14,7 +14,7 @@ python_environment() { # root of the repository, package==version
   (
     flock 9
     [[ -e $dir/$name.done ]] || {
-      virtualenv --quiet --clear "$dir/$name" && "$dir/$name/bin/pip" install --quiet --no-compile "$what" && touch "$dir/$name.done"
+      python3 -m venv --clear "$dir/$name" && "$dir/$name/bin/pip" install --quiet --no-compile "$what" && touch "$dir/$name.done"
     } >&2
   ) 9>"$dir/moto.lock" || return
   echo "$dir/$name"

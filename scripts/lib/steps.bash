@@ -150,8 +150,10 @@ step_formats() {
 }
 step_ansible() {
   local lint
+  # The warnings that these variables hide are about the code of Ansible itself.
+  export ANSIBLE_DEPRECATION_WARNINGS=false PYTHONWARNINGS=ignore
   lint=$(python_environment "$PWD" ansible-lint==27.1.0) &&
-    PATH=$lint/bin:$PATH ansible-lint --offline --profile production packaging/ansible/konsul
+    PATH=$lint/bin:$PATH ansible-lint -q --offline --profile production packaging/ansible/konsul
 }
 # The environment is created before, because PyPI cannot be reached from the network namespace of bats.
 step_scripts() { moto_environment "$PWD" >/dev/null && in_own_network bats --tap --timing scripts/tests/*.bats; }

@@ -124,6 +124,7 @@ class Spring(Journey):
 
 
 class SpringCloudConsul4(Spring, ClientTest):
+    # The previous generation, which many applications still use.
     packages = (Maven(SOURCES / "spring", "boot.version=3.5.16", "cloud.version=2025.0.0"),)
 
 

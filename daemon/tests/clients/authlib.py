@@ -2,7 +2,7 @@
 
 from frame import IssuerTest, Pypi
 
-AUTHLIB = Pypi("Authlib==1.9.12", "joserfc==1.8.0", "requests==2.32.5")
+AUTHLIB = Pypi("Authlib==1.10.0", "joserfc==1.8.0", "requests==2.34.2")
 GET = """
 import os, sys
 from authlib.integrations.requests_client import OAuth2Session

@@ -21,7 +21,9 @@ FAILING = {name for cause in tomllib.loads((SOURCE / "failures.toml").read_text(
 PATTERN = os.environ.get("KONSUL_TEST_PATTERN", "")
 
 # The tests of the service mesh and of peering do not run.
-MESH = re.compile("Connect|ConfigEntr|DiscoveryChain|ExportedServices|Expose|Gateway|Ingress|Peering|Proxy|Sidecar|ValidateRoute|VirtualIP")
+MESH = re.compile(
+    "Connect|ConfigEntr|DiscoveryChain|ExportedServices|Expose|ExtProc|Gateway|Ingress|Peering|Proxy|Sidecar|ValidateRoute|VirtualIP"
+)
 TESTS_OUTSIDE_MESH = 204
 # The messages of tests of locks, semaphores, sessions and watches whose own time limit has expired. Most of these limits are 1 s or less.
 TIME_LIMIT = re.compile(

@@ -5,7 +5,7 @@ import pathlib
 
 from frame import IssuerTest, Npm
 
-PACKAGES = Npm("jose@6.3.1", "openid-client@6.9.1")
+PACKAGES = Npm("jose@6.3.3", "openid-client@6.9.1")
 
 
 class NpmJose(IssuerTest):

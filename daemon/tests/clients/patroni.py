@@ -1,4 +1,4 @@
-"""Patroni 4.1.5 with PostgreSQL 15 on three hosts, each with a node of its own: never are there two primaries."""
+"""Patroni 4.1.6 with PostgreSQL 15 on three hosts, each with a node of its own: never are there two primaries."""
 
 import json
 import os
@@ -12,7 +12,7 @@ import urllib.request
 from frame import ClientTest, Debian, Pypi, until
 from frame.cluster import own_port
 
-PATRONI = Pypi("patroni[consul]==4.1.5", "psycopg[binary]==3.3.10")
+PATRONI = Pypi("patroni[consul]==4.1.6", "psycopg[binary]==3.3.11")
 POSTGRES = Debian("bookworm", "postgresql-15", "postgresql-client-15", "libpq5", "libicu72", "libldap-2.5-0", "libxml2")
 # PostgreSQL refuses to run as root. A user namespace gives root another name, so that PostgreSQL can still read the packages.
 AS_USER = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--ipc"] if os.geteuid() == 0 else []
@@ -83,7 +83,7 @@ class Member:
         self.process.wait()
         try:
             os.kill(int((self.data / "postmaster.pid").read_text().split()[0]), signal.SIGKILL)
-        except (OSError, IndexError):
+        except OSError, IndexError:
             pass  # It did not run.
 
     def sql(self, statement):

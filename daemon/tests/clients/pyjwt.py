@@ -2,7 +2,7 @@
 
 from frame import IssuerTest, Pypi
 
-PYJWT = Pypi("PyJWT[crypto]==2.15.1")
+PYJWT = Pypi("PyJWT[crypto]==2.16.0")
 VERIFY = """
 import sys, jwt
 keys = jwt.PyJWKClient(sys.argv[1] + "/jwks.json")

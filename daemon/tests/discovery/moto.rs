@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 /// Another version gets another directory.
-const MOTO: &str = "moto[ec2,iam,s3,server]==5.2.5";
+const MOTO: &str = "moto[ec2,iam,s3,server]==5.2.7";
 
 /// A running script that serves at a port of its choice, which it prints. It ends when its standard input is closed, and therefore always
 /// with this process.
@@ -60,7 +60,10 @@ fn environment() -> PathBuf {
     let lock = File::create(parent.join("moto.lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     if !done.exists() {
-        run(Command::new("virtualenv").args(["--quiet", "--clear"]).arg(&dir), "apt-get install virtualenv");
+        run(
+            Command::new("python3").args(["-m", "venv", "--clear"]).arg(&dir),
+            "is Python installed, with its module venv?",
+        );
         run(Command::new(dir.join("bin/pip")).args(["install", "--quiet", "--no-compile", MOTO]), "is PyPI reachable?");
         fs::write(&done, "").unwrap();
     }

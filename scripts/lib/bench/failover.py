@@ -81,7 +81,7 @@ def is_written(system: System[LinkedHost], server: Host) -> bool:
             # "bench" and "value" in Base64.
             return server.ask("POST", "/v3/kv/put", {"key": "YmVuY2g=", "value": "dmFsdWU="})[0].status == 200
         return server.writes()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

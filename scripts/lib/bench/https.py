@@ -75,7 +75,7 @@ def has_leader(url: str, authority: str) -> bool:
     try:
         with urllib.request.urlopen(f"{url}/v1/status/leader", timeout=5, context=context) as answer:
             return bool(json.load(answer))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -103,7 +103,7 @@ def wipe(cluster: Cluster, leader: int, victim: int) -> float:
     def has_everything() -> bool:
         try:
             return cluster.applied(victim) >= target
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             return False
 
     began = time.monotonic()

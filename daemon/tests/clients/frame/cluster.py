@@ -241,7 +241,7 @@ class Cluster:
                 if node.process.poll() is None:
                     try:
                         leader = node.get("/v1/cluster/status")["leader"]
-                    except (OSError, urllib.error.URLError):
+                    except OSError, urllib.error.URLError:
                         continue
                     found = leader and [other for other in self.servers if other.name == leader["name"]]
                     if found and found[0].process.poll() is None:

@@ -10,6 +10,7 @@ import pathlib
 import re
 import shutil
 import subprocess
+import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[4]
 
@@ -104,7 +105,7 @@ class Pypi(Package):
     """A virtual environment with packages of PyPI, for example Pypi("py-consul==1.8.0")."""
 
     def install(self):
-        self.run("virtualenv", "--quiet", self.dir)
+        self.run(sys.executable, "-m", "venv", self.dir)
         self.run(self.program("pip"), "install", "--quiet", "--no-compile", "--disable-pip-version-check", *self.names)
 
     def program(self, name="python"):
@@ -115,7 +116,7 @@ class PypiSource(Package):
     """The source archive of one package of PyPI, with the tests that it may contain."""
 
     def install(self):
-        self.run("virtualenv", "--quiet", self.dir / "env")
+        self.run(sys.executable, "-m", "venv", self.dir / "env")
         # Not `:all:`, with which pip would also build the tools that build the package, for minutes.
         sources = ",".join(name.split("==")[0] for name in self.names)
         self.run(
@@ -182,7 +183,8 @@ class Maven(Project):
             self.source / "pom.xml",
             *(f"-D{option}" for option in self.options),
             f"-DoutputDirectory={self.dir}",
-            "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies",
+            "enforcer:enforce",
+            "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies",
         )
         self.run(
             "javac",

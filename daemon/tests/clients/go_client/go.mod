@@ -1,10 +1,10 @@
 module konsul.test/consul
 
-go 1.26.7
+go 1.27
 
 require (
-	github.com/hashicorp/consul/api v1.34.5
-	github.com/hashicorp/consul/sdk v0.18.2
+	github.com/hashicorp/consul/api v1.35.0
+	github.com/hashicorp/consul/sdk v0.19.1
 )
 
 require (

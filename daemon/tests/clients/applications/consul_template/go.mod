@@ -1,6 +1,6 @@
 module konsul.test/template
 
-go 1.26.7
+go 1.27
 
 require github.com/hashicorp/consul-template v0.41.1
 
