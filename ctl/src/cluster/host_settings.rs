@@ -5,7 +5,7 @@ use crate::{
     context::Context,
 };
 use konsul_api::archive::{BackupOperation, BackupReport, BackupSettings, BackupStatus};
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 pub(crate) const BACKUP_PATH: &str = "/v1/cluster/backup";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -23,13 +23,13 @@ pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyho
 }
 
 /// Reports the hash of the notification address, and retries until the node has recorded it. After that, it stays pending forever.
-pub(crate) async fn report_notify_address_hash(hash: String, context: &Context) -> Infallible {
+pub(crate) async fn report_notify_address_hash(hash: String, context: &Context) -> ! {
     let settings = BackupSettings { receiver: Some(hash), ..BackupSettings::default() };
     loop {
         // The pause also precedes the first request, because a request would start a node again that is being stopped.
         tokio::time::sleep(RETRY_DELAY).await;
         if report(settings.clone(), context).await.is_ok_and(|is_recorded| is_recorded) {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

@@ -99,7 +99,7 @@ impl RunState {
         let is_running = match self.ends_at {
             Some(end) => now < end,
             None => {
-                self.remaining_requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
+                self.remaining_requests.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
             }
         };
         is_running.then_some(Phase::Measured)

@@ -6,7 +6,6 @@ use crate::{backup_conf::CONF_PATH, exit::precondition_error, file, format::dura
 use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
-    convert::Infallible,
     env, io,
     path::{Path, PathBuf},
     time::Duration,
@@ -48,8 +47,8 @@ pub(super) fn listen() -> anyhow::Result<Option<UnixListener>> {
 }
 
 /// Answers one request after the other.
-pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -> Infallible {
-    let Some(listener) = listener else { return std::future::pending().await };
+pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -> ! {
+    let Some(listener) = listener else { std::future::pending::<!>().await };
     loop {
         // The client reports a broken connection.
         if handle_request(&listener, settings).await.is_err() {

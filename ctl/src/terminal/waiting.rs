@@ -1,7 +1,7 @@
 //! Prints for users at a terminal what a slow request waits for. Scripts get no such line.
 
 use crate::{cluster::leaderless, context::Context};
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 use tokio::time;
 
 /// Shorter waits are normal: an election takes about a second.
@@ -9,9 +9,9 @@ const NOTICE_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints the note once, when a request has not been answered for a while. Never returns.
-pub(crate) async fn report_slow_request(context: &Context) -> Infallible {
+pub(crate) async fn report_slow_request(context: &Context) -> ! {
     if !context.output.is_terminal() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     loop {
         time::sleep(POLL_INTERVAL).await;
@@ -32,6 +32,6 @@ pub(crate) async fn report_slow_request(context: &Context) -> Infallible {
             None => format!("waiting for the response to {}, for up to {timeout:?}", pending.description),
         };
         context.output.note(&text);
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
 }

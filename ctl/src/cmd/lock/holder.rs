@@ -32,7 +32,6 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 use std::{
     cell::Cell,
-    convert::Infallible,
     env, fs,
     future::pending,
     io,
@@ -180,14 +179,14 @@ impl HolderUnit {
     }
 
     /// Runs beside the work of the holder, in the same task, so that systemd notices if that task is frozen.
-    pub(super) async fn attend(&self) -> Infallible {
+    pub(super) async fn attend(&self) -> ! {
         let (never, ()) = tokio::join!(self.serve_watchdog(), self.stand_by());
         never
     }
 
     /// Shortens the watchdog as the deadline comes near, so that the emergency stop meets it if this process freezes.
-    async fn serve_watchdog(&self) -> Infallible {
-        let Some(timeout_max) = watchdog_timeout() else { return pending().await };
+    async fn serve_watchdog(&self) -> ! {
+        let Some(timeout_max) = watchdog_timeout() else { pending::<!>().await };
         loop {
             let left = match self.deadline.get().map(Uptime::remaining) {
                 Some(left) if !left.is_zero() => left,
@@ -459,7 +458,7 @@ impl HolderUnit {
         self.remove(HELD_FILE);
         tokio::select! {
             () = Box::pin(self.stop_in_order()) => {}
-            never = self.kill_from(kill_at) => match never {},
+            never = self.kill_from(kill_at) => never,
         }
         self.deadline_file.set(None);
         self.remove(STOPPING_FILE);
@@ -500,14 +499,14 @@ impl HolderUnit {
             };
             tokio::select! {
                 () = ended => {}
-                never = self.kill_from(Some(Uptime::now() + STOP_TIME)) => match never {},
+                never = self.kill_from(Some(Uptime::now() + STOP_TIME)) => never,
             }
         }
     }
 
     /// Kills the processes of the service from this time on, or never.
-    async fn kill_from(&self, kill_at: Option<Uptime>) -> Infallible {
-        let Some(kill_at) = kill_at else { return pending().await };
+    async fn kill_from(&self, kill_at: Option<Uptime>) -> ! {
+        let Some(kill_at) = kill_at else { pending::<!>().await };
         kill_at.sleep_until().await;
         loop {
             if self.service.signal(Signal::KILL).await {
