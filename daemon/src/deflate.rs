@@ -1,6 +1,6 @@
 //! Builds a gzip stream from pieces that are compressed independently, so that clients can share a piece, and threads can share the work.
 //!
-//! The pieces form a single gzip member, because some readers, among them Konsul 0.6.0, stop after the first one.
+//! The pieces form a single gzip member, because some readers stop after the first one.
 
 use flate2::{Compress, Compression, Crc, FlushCompress};
 use konsul_api::number::to_u64;

@@ -199,20 +199,8 @@ async function send(path, { method = 'GET', body, signal, isLinked }, headers) {
  */
 function refusalOf({ status, headers }, body) {
   const message = messageOf(body);
-  const reason = headers.get('X-Konsul-Reason') ?? reasonOfOlderServer(status, message);
+  const reason = headers.get('X-Konsul-Reason');
   return new Refusal(status, message, headers.get('X-Konsul-Missing'), reason);
-}
-
-/**
- * Servers up to 1.0.0 send no reason. An agent may forward their errors during an upgrade.
- *
- * @param {number} status
- * @param {string} message
- */
-function reasonOfOlderServer(status, message) {
-  if (status === 403 && message.includes('ACL not found')) return 'unknown-token';
-  if (message.includes('could not be undone: ')) return 'not-undoable';
-  return message.startsWith('No cluster leader') ? 'no-leader' : null;
 }
 
 /** @param {string} text */

@@ -114,7 +114,7 @@ interface Problem {
   /** The next step for an operator. */
   next?: string;
   step?: { advice: string; host: string; command: string };
-  /** Why it is a problem. Servers before 0.5.0 send neither this nor `step` and `runbook`. */
+  /** Why it is a problem. */
   reason?: string;
   runbook?: string;
   /** The id of the problem that is the cause. */
@@ -229,8 +229,7 @@ interface Instance {
   Node: { Node: string; Address: string; Meta: Metadata };
   Service: { ID: string; Service: string; Address: string; Port: number; Tags: string[] | null; Meta: Metadata };
   Checks: Check[];
-  /** Absent if a server of 1.0.0 has answered. */
-  State?: 'active' | 'standby' | 'failed' | 'maintenance' | 'stopped';
+  State: 'active' | 'standby' | 'failed' | 'maintenance' | 'stopped';
 }
 
 interface SessionRow {

@@ -1,25 +1,11 @@
 //! Texts that are formats: they are the only carrier of a fact, so programs of several versions read them.
 //!
-//! The state machine stores and forwards its refusals as texts, and Consul's catalog has only the output and the notes of a check. The parts
+//! Consul's catalog has only the output and the notes of a check. The parts
 //! that this module names must keep their spelling. [`crate::unit_report`] and [`crate::audit::DeletedPrefixes`] are such formats, too.
 
-/// The text with which the state machine, or the leader, refuses a command.
+/// The text with which a server refuses a change that could not be undone. Clients quote a part of it.
 pub mod refusal {
-    use crate::error_reason::ErrorReason;
-
     const NOT_UNDOABLE_PREFIX: &str = "nothing was changed, because the change could not be undone: ";
-    const CLUSTER_VERSION_PREFIX: &str = "the cluster is at version ";
-
-    /// Returns the reason that the API reports for a refusal.
-    pub fn reason(text: &str) -> Option<ErrorReason> {
-        if text.starts_with(NOT_UNDOABLE_PREFIX) {
-            Some(ErrorReason::NotUndoable)
-        } else if text.starts_with(CLUSTER_VERSION_PREFIX) {
-            Some(ErrorReason::ClusterVersionTooOld)
-        } else {
-            None
-        }
-    }
 
     /// Returns the part that says why the history cannot keep the old values. A text of another form is returned whole.
     pub fn undo_obstacle(text: &str) -> &str {
@@ -28,32 +14,6 @@ pub mod refusal {
             Some((obstacle, _advice)) => obstacle,
             None => rest,
         }
-    }
-}
-
-/// The text of a failed operation in a transaction, which is a part of Consul's API.
-pub mod txn_failure {
-    use crate::error_reason::ErrorReason;
-
-    /// Returns the reason that the API reports for a failure.
-    pub fn reason(text: &str) -> Option<ErrorReason> {
-        if text.ends_with("lock is already held") {
-            Some(ErrorReason::LockHeld)
-        } else if text.ends_with("due to lock delay") {
-            Some(ErrorReason::LockDelay)
-        } else {
-            None
-        }
-    }
-
-    /// Returns whether a `cas` has failed because its row has another index.
-    pub fn is_stale_index(text: &str) -> bool {
-        text.ends_with("index is stale")
-    }
-
-    /// Returns whether a check names a service that its host does not have.
-    pub fn is_missing_service(text: &str) -> bool {
-        text.starts_with("Missing service")
     }
 }
 
@@ -91,11 +51,6 @@ pub mod node {
     /// The key that the warning of an agent names if its cluster calls the datacenter differently.
     pub const DATACENTER_KEY: &str = "http.datacenter";
 
-    /// Returns whether a node with this activity has only just started.
-    pub fn is_starting(activity: &str) -> bool {
-        activity.starts_with("starting")
-    }
-
     /// Returns whether a node with this activity waits for an operator to form or join a cluster.
     pub fn awaits_operator(activity: &str) -> bool {
         activity.contains(INIT_COMMAND)
@@ -111,26 +66,12 @@ pub mod node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error_reason::ErrorReason;
 
     #[test]
     fn refusals_keep_their_format() {
         let not_undoable = "nothing was changed, because the change could not be undone: no old values are kept here; to do it \
                             anyway, leave out `undoable`";
-        assert_eq!(refusal::reason(not_undoable), Some(ErrorReason::NotUndoable));
         assert_eq!(refusal::undo_obstacle(not_undoable), "no old values are kept here");
-        let too_old = "the cluster is at version 3, and this needs version 4: upgrade every node";
-        assert_eq!(refusal::reason(too_old), Some(ErrorReason::ClusterVersionTooOld));
-        assert_eq!(refusal::reason("there is no session \"the cluster is at version 3\""), None);
-    }
-
-    #[test]
-    fn failures_of_transactions_keep_their_format() {
-        assert_eq!(txn_failure::reason("failed to lock key \"a\", lock is already held"), Some(ErrorReason::LockHeld));
-        assert_eq!(txn_failure::reason("failed to lock key \"a\" due to lock delay"), Some(ErrorReason::LockDelay));
-        assert_eq!(txn_failure::reason("key \"due to lock delay\" exists"), None);
-        assert!(txn_failure::is_stale_index("failed to set check \"c\" on node \"n1\", index is stale"));
-        assert!(txn_failure::is_missing_service("Missing service registration on node \"n1\""));
     }
 
     #[test]
@@ -148,7 +89,6 @@ mod tests {
 
     #[test]
     fn the_sentences_of_nodes_keep_their_format() {
-        assert!(node::is_starting("starting") && node::is_starting("starting as a member"));
         assert!(node::awaits_operator("waiting for `konsulctl cluster init` or `konsulctl cluster join`"));
         assert!(!node::awaits_operator("joining with a token"));
         assert!(node::is_datacenter_mismatch(

@@ -5,19 +5,16 @@
 //! TEXT [state=WORD unit=NAME key=KEY cause=REST]
 //! ```
 //!
-//! All but `state` are optional. Only this module reads that, and only it knows the sentences that hosts of 1.0.0 send instead.
+//! All but `state` are optional. Only this module reads that.
 
 use std::fmt;
 
-/// The beginning of the text of a standby. Like the next two, it has to stay, because hosts of 1.0.0 decide by it.
+/// The beginning of the text of a standby.
 pub const STANDBY_TEXT: &str = "standby: waiting for the lock";
 /// The beginning of the text of a unit that drains.
 pub const DRAINING_TEXT: &str = "draining before its stop";
 /// The beginning of the status of a watch that cannot apply a change.
 pub const UNAPPLIED_TEXT: &str = "a change is not applied: ";
-/// The end with which a standby of 1.0.0 reports a failed start.
-const FAILED_START_TEXT: &str =
-    "; the last start of the service on this host has failed, and `systemctl restart` clears this";
 
 /// The beginnings of the names of the holder units that run a service on one host at a time.
 const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", LOCK_HOLDER_PREFIX];
@@ -97,7 +94,7 @@ pub struct UnitReport<'t> {
     pub text: &'t str,
     /// The state.
     pub state: UnitState,
-    /// The name of the unit; empty: the report is that unit's own status line, or a sentence of 1.0.0 without it.
+    /// The name of the unit; empty: the report is that unit's own status line.
     pub unit: &'t str,
     /// The key that an active holder has locked, as a [`key_word`]; empty: unknown.
     pub key: &'t str,
@@ -111,38 +108,16 @@ impl<'t> UnitReport<'t> {
         UnitReport { text, state, unit: "", key: "", cause: "" }
     }
 
-    /// Parses `TEXT [state=WORD unit=UNIT key=KEY cause=CAUSE]`, in which the fields after the state are optional, or the sentence of an
-    /// older host. Returns `None` for a text without a state, or with one that only a newer version knows.
+    /// Parses `TEXT [state=WORD unit=UNIT key=KEY cause=CAUSE]`, in which the fields after the state are optional. Returns
+    /// `None` for a text without a state, or with one that only a newer version knows.
     pub fn parse(line: &'t str) -> Option<UnitReport<'t>> {
-        let Some((text, bracketed)) = line.strip_suffix(']').and_then(|line| line.rsplit_once(" [state=")) else {
-            return UnitReport::of_sentence(line);
-        };
+        let (text, bracketed) = line.strip_suffix(']')?.rsplit_once(" [state=")?;
         let (before_cause, cause) = bracketed.split_once(" cause=").unwrap_or((bracketed, ""));
         let mut values = before_cause.split(' ');
         let word = values.next()?;
         let state = UnitState::ALL.into_iter().find(|state| state.word() == word)?;
         let named = |name| values.clone().find_map(|value| value.strip_prefix(name)).unwrap_or_default();
         Some(UnitReport { text, state, unit: named("unit="), key: named("key="), cause })
-    }
-
-    /// Reads what a host of 1.0.0 or earlier reports.
-    fn of_sentence(text: &'t str) -> Option<UnitReport<'t>> {
-        if text.starts_with(STANDBY_TEXT) && text.ends_with(FAILED_START_TEXT) {
-            let cause = FAILED_START_TEXT.trim_start_matches("; ");
-            return Some(UnitReport { cause, ..UnitReport::new(UnitState::Failed, text) });
-        }
-        if let Some(unit) = text.strip_suffix(": active (running)")
-            && unit.starts_with(LOCK_HOLDER_PREFIX)
-        {
-            return Some(UnitReport { unit, ..UnitReport::new(UnitState::Active, text) });
-        }
-        let beginnings = [
-            (STANDBY_TEXT, UnitState::Standby),
-            (DRAINING_TEXT, UnitState::Draining),
-            (UNAPPLIED_TEXT, UnitState::Unapplied),
-        ];
-        let (_, state) = beginnings.into_iter().find(|(beginning, _)| text.starts_with(beginning))?;
-        Some(UnitReport::new(state, text))
     }
 }
 
@@ -196,17 +171,8 @@ mod tests {
     }
 
     #[test]
-    fn the_sentences_of_1_0_0_are_understood_and_other_texts_have_no_state() {
+    fn only_known_values_count() {
         for (line, expected) in [
-            ("standby: waiting for the lock (konsul-lock@a.service)", Some(UnitState::Standby)),
-            (
-                "standby: waiting for the lock (konsul-lock@a.service); the last start of the service on this host has failed, and \
-                 `systemctl restart` clears this",
-                Some(UnitState::Failed),
-            ),
-            ("draining before its stop (a.service)", Some(UnitState::Draining)),
-            ("a change is not applied: the command has failed", Some(UnitState::Unapplied)),
-            ("konsul-lock@a.service: active (running)", Some(UnitState::Active)),
             ("a.service: inactive (dead)", None),
             ("text [state=of-a-newer-version]", None),
             ("text [state=standby newer=value]", Some(UnitState::Standby)),

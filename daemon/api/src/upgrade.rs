@@ -2,6 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Follows the name of a server, an agent or a datacenter to which this release does not talk.
+pub const TOO_OLD_TEXT: &str = "runs a Konsul before 1.1.0, and has to be upgraded to 1.1.0 or later";
+
+/// Returns whether this release talks to a program with this version, such as `1.1.0`.
+pub fn is_supported_release(version: &str) -> bool {
+    let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
+    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(1), Some(1))
+}
+
 /// `GET /v1/cluster/upgrade`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeStatus {
@@ -9,7 +18,7 @@ pub struct UpgradeStatus {
     pub cluster_version: u32,
     /// The newest cluster version that a member supports.
     pub newest: u32,
-    /// The features that raising the cluster version to `newest` would enable. Older binaries can then no longer rejoin.
+    /// The features that raising the cluster version to `newest` would enable. Binaries without that version can then no longer rejoin.
     pub brings: Vec<String>,
     /// The reasons why the cluster version cannot be raised.
     pub blocked: Vec<String>,
@@ -47,4 +56,15 @@ pub struct FinalizeResponse {
     pub from: u32,
     /// The cluster version after the request.
     pub to: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_from_1_1_0_on_are_supported() {
+        assert!(["1.1.0", "1.10.2", "2.0.0", "2.0.0-rc.1", "10.0.0"].into_iter().all(is_supported_release));
+        assert!(!["1.0.9", "0.12.0", "unknown", ""].into_iter().any(is_supported_release));
+    }
 }

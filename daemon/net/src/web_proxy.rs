@@ -37,13 +37,15 @@ impl WebProxy {
     /// The arguments have the formats of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, and may be empty.
     pub fn new(for_http: &str, for_https: &str, no_proxy: &str) -> Result<WebProxy, InvalidProxy> {
         for url in [for_http, for_https].into_iter().filter(|url| !url.is_empty()) {
-            // The matcher silently ignores a URL that it cannot parse, so each URL is tried with a sample request.
-            let parsed = Matcher::builder().all(url).build().intercept(&Uri::from_static("http://example.net"));
+            // The matcher also accepts SOCKS, and shows what it has parsed only for a request.
+            let matcher = Matcher::builder().all(url).build_strict().map_err(|_| InvalidProxy)?;
+            let parsed = matcher.intercept(&Uri::from_static("http://example.net"));
             if !parsed.is_some_and(|proxy| is_supported(proxy.uri())) {
                 return Err(InvalidProxy);
             }
         }
-        Ok(WebProxy(Some(Arc::new(Matcher::builder().http(for_http).https(for_https).no(no_proxy).build()))))
+        let matcher = Matcher::builder().http(for_http).https(for_https).no(no_proxy).build_strict();
+        Ok(WebProxy(Some(Arc::new(matcher.map_err(|_| InvalidProxy)?))))
     }
 
     fn for_url(&self, url: &Uri) -> Option<Intercept> {

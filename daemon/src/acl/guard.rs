@@ -148,7 +148,7 @@ impl AclGuard {
         if !permissions.watched {
             return AclGuard::from_agent_permissions(permissions);
         }
-        // In watch mode the server always sets `open`, which older hosts need. This host ignores it, to notice missing permissions.
+        // In watch mode `open` is set, because nothing is refused. This host ignores it, to notice missing permissions.
         let enforced = AgentEnforcedPermissions { open: false, ..permissions.clone() };
         let mut guard = AclGuard::from_agent_permissions(&enforced);
         if let Some(enforcement) = &mut guard.0 {
@@ -164,7 +164,6 @@ impl AclGuard {
             return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
         AgentEnforcedPermissions {
-            // Hosts of version 0.2.0 do not know `watched`. Without `open`, they would refuse requests in watch mode.
             open: watch_mode.is_some(),
             watched: watch_mode.is_some(),
             accessor: Uuid::from_bytes(token.accessor).to_string(),

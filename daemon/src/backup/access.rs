@@ -133,7 +133,6 @@ impl Proposal for EncodedCommand {
     type Outcome = ();
     const COMMAND_TAG: Option<u8> = None;
     const METRIC_LABELS: &'static [&'static str] = AclWrite::METRIC_LABELS;
-    const CLUSTER_VERSION_MIN: u32 = AclWrite::CLUSTER_VERSION_MIN;
 
     fn cluster_version_min(&self) -> u32 {
         self.cluster_version_min
@@ -188,11 +187,6 @@ fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateEr
     // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
     let enable = EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous });
     Ok([definitions, dependents, vec![enable]])
-}
-
-/// Returns the cluster version that the restore of this access control needs.
-pub fn acl_cluster_version_min(archive: &View) -> Result<u32, StateError> {
-    Ok(acl_restore_steps(archive)?.iter().flatten().map(|step| step.cluster_version_min).max().unwrap_or(0))
 }
 
 /// Replaces the access control of this cluster with that of the archive.

@@ -27,14 +27,13 @@ mod report;
 mod restore;
 mod restore_changes;
 pub mod restore_check;
-mod restore_memory;
 mod restore_outcome;
 mod segment;
 mod server_settings;
 mod status;
 mod trailer;
 
-pub use access::{AclRestorePlan, acl_cluster_version_min, names_datacenter, restore_acl};
+pub use access::{AclRestorePlan, names_datacenter, restore_acl};
 pub use acl_objects::{AclSelection, AclSelectionError, acl_differences};
 pub use archive::{
     Archive, ArchiveError, ArchiveFault, CreateError, CreatedArchive, CreatorInfo, FORMAT_VERSION, RestoredState,
@@ -48,9 +47,7 @@ pub use held_keys::EphemeralKeys;
 pub use host_backups::record_observation;
 pub use log_lag::watch_archived_log;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
-pub use registrations::{
-    AddedRegistrations, catalog_cluster_version_min, mark_lost_members_absent, missing_instances, restore_registrations,
-};
+pub use registrations::{AddedRegistrations, mark_lost_members_absent, missing_instances, restore_registrations};
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};

@@ -10,8 +10,7 @@ use konsul_api::archive::RestoredInstance;
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
-    PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, Row, SERF_HEALTH, Service, StateError, Store,
-    VERSION_OF_SESSIONS, View,
+    PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, Row, SERF_HEALTH, Service, StateError, Store, View,
 };
 use std::collections::{HashMap, HashSet};
 
@@ -29,23 +28,6 @@ pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInst
             .extend(missing.iter().map(|service| RestoredInstance { node: node.clone(), id: service.id.to_owned() }));
     }
     Ok(instances)
-}
-
-/// Returns the cluster version that is needed to restore the registrations that `here` lacks. Returns 0 for a cluster without a catalog,
-/// which does not get them. `is_of_other`: whether the archive is that of another cluster.
-pub fn catalog_cluster_version_min(archive: &View, here: &View, is_of_other: bool) -> Result<u32, RestoreError> {
-    let mut version = 0;
-    if here.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
-        return Ok(version);
-    }
-    for name in read_host_names(archive).map_err(archive_read_error)? {
-        let archived = archive.host_rows(&name).map_err(archive_read_error)?;
-        let now = here.host_rows(&name).map_err(archive_read_error)?;
-        for registration in missing_registrations(&archived, &now, is_of_other).map_err(archive_decode_error)? {
-            version = version.max(CatalogWrite::Register(registration).cluster_version_min());
-        }
-    }
-    Ok(version)
 }
 
 /// What a restore has registered.
@@ -69,9 +51,6 @@ pub async fn restore_registrations(
     is_of_other: bool,
 ) -> Result<AddedRegistrations, RestoreError> {
     let nothing = AddedRegistrations::default();
-    if consensus.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
-        return Ok(nothing);
-    }
     let names = archive.view().and_then(|view| read_host_names(&view)).map_err(archive_read_error)?;
     let hosts =
         stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name, is_of_other).await });

@@ -6,7 +6,6 @@
 
 use super::held_keys::{EphemeralKeys, read_lock_holders};
 use super::restore_changes::{RestoreChanges, RestorePart};
-use super::restore_memory::CopyMemory;
 use super::restore_outcome::{CommitOutcome, UnconfirmedCommit};
 use crate::audit::SuccessRow;
 use crate::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
@@ -14,7 +13,6 @@ use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
-    VERSION_OF_KEY_SWITCH,
 };
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -115,10 +113,6 @@ pub enum RestoreError {
     AdvanceLogIndex { why: String },
     #[error("too few servers have space for the restore; {advice}")]
     TooLittleSpace { advice: String },
-    #[error(
-        "until the upgrade is finalized, this restore needs {shortage}; upgrade all servers, and run `konsulctl upgrade finalize` first"
-    )]
-    TooLittleMemory { shortage: String },
     #[error("the restore was aborted on request")]
     Aborted,
     #[error("write a step of the restore")]
@@ -151,14 +145,6 @@ pub struct RestoreOutcome {
     pub key_count: u64,
     /// The index of the log entry that replaced the content. It is the modify index of every key.
     pub index: Index,
-    /// Whether that entry has also written the row of the audit, as it does since cluster version 7.
-    pub is_audited: bool,
-}
-
-impl AsRef<RestoreOutcome> for RestoreOutcome {
-    fn as_ref(&self) -> &RestoreOutcome {
-        self
-    }
 }
 
 /// The receiver of the entries was dropped.
@@ -251,11 +237,6 @@ impl RestoreSignals {
     }
 }
 
-/// Whether the last step of a restore that begins now may copy the keys. If not, it switches tables, and needs neither space nor memory.
-pub(super) fn may_copy_keys(consensus: &Consensus) -> bool {
-    consensus.require_cluster_version(VERSION_OF_KEY_SWITCH).is_err()
-}
-
 /// Replaces all keys of the cluster with these entries, and changes nothing else. `entries` is their number.
 pub async fn replace_all_keys(
     consensus: &Consensus,
@@ -275,7 +256,6 @@ pub struct StagedKeys<'c> {
     consensus: &'c Consensus,
     id: [u8; 16],
     entries: u64,
-    may_copy: bool,
     /// The log index of the last step of the staging.
     staged_index: Index,
     signals: RestoreSignals,
@@ -292,8 +272,7 @@ impl<'c> StagedKeys<'c> {
         signals: RestoreSignals,
     ) -> Result<StagedKeys<'c>, RestoreFailure> {
         let id = *uuid::Uuid::new_v4().as_bytes();
-        let may_copy = may_copy_keys(consensus);
-        let keys = StagedKeys { consensus, id, entries, may_copy, staged_index: Index::ZERO, signals };
+        let keys = StagedKeys { consensus, id, entries, staged_index: Index::ZERO, signals };
         keys.continue_log_after(origin).await.map_err(RestoreFailure::before_any_change)?;
         let mut abort = keys.signals.abort.clone();
         let staged = tokio::select! {
@@ -338,7 +317,7 @@ impl<'c> StagedKeys<'c> {
                     index = index.get(),
                     "the state was replaced by that of an archive"
                 );
-                Ok(RestoreOutcome { key_count: entries, index, is_audited: !self.may_copy })
+                Ok(RestoreOutcome { key_count: entries, index })
             }
             Err(cause) => Err(self.abandon(cause, changes).await),
         }
@@ -388,25 +367,15 @@ impl<'c> StagedKeys<'c> {
 
     /// Stages all entries, and checks that their commit is possible. Returns the index of the last step.
     async fn stage_and_check(&self, mut chunks: ChunkReceiver) -> Result<Index, RestoreError> {
-        let StagedKeys { consensus, entries, .. } = *self;
+        let entries = self.entries;
         let reached = self.begin().await?;
-        let mut memory = CopyMemory::default();
         let steps = stream::poll_fn(move |cx| chunks.poll_recv(cx))
-            .inspect_ok(|chunk| chunk.iter().for_each(|entry| memory.add(&entry.key, &entry.value)))
             .map(|chunk| self.stage_chunk(chunk, reached))
             .buffered(CHUNKS_IN_FLIGHT_MAX);
         // Each step returns the total that is staged so far. Chunks may overtake each other, so the largest total counts.
         let staged = steps.try_fold(0, |staged, total| std::future::ready(Ok(total.max(staged)))).await?;
         if staged != entries {
             return Err(RestoreError::Refused { why: format!("{staged} entries are staged instead of {entries}") });
-        }
-        if self.may_copy {
-            if let Some(shortage) = memory.shortage(consensus).await {
-                return Err(RestoreError::TooLittleMemory { shortage });
-            }
-            if let Some(advice) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
-                return Err(RestoreError::TooLittleSpace { advice });
-            }
         }
         self.propose_empty_step().await
     }
@@ -436,7 +405,7 @@ impl<'c> StagedKeys<'c> {
         changes: &mut RestoreChanges,
         audit_row: &SuccessRow,
     ) -> Result<Index, RestoreError> {
-        let StagedKeys { consensus, id, entries, may_copy, .. } = *self;
+        let StagedKeys { consensus, id, entries, .. } = *self;
         let mut ending = read_lock_holders(consensus).await?;
         if !ending.is_empty() {
             changes.begin(RestorePart::LockHolders);
@@ -451,11 +420,7 @@ impl<'c> StagedKeys<'c> {
             ending = read_lock_holders(consensus).await?;
         }
         changes.begin(RestorePart::Keys);
-        let commit = if may_copy {
-            Restore::Commit { id, entries }
-        } else {
-            Restore::AuditedCommit { id, entries, event: audit_row.to_state_event() }
-        };
+        let commit = Restore::AuditedCommit { id, entries, event: audit_row.to_state_event() };
         let proposed = if ending.is_empty() {
             propose_step(consensus, &commit).await
         } else {
@@ -486,7 +451,7 @@ impl<'c> StagedKeys<'c> {
         if !is_outcome_unknown(error) {
             return CommitOutcome::Discarded;
         }
-        let commit = UnconfirmedCommit { id: self.id, confirmed_index: self.staged_index, may_copy: self.may_copy };
+        let commit = UnconfirmedCommit { id: self.id, confirmed_index: self.staged_index };
         Box::pin(commit.settle(self.consensus, &self.signals.stop)).await
     }
 }

@@ -2,18 +2,19 @@
 //!
 //! The space is an estimate. It keeps a restore that cannot finish from filling the disks, which would stop the writes of all clients.
 
-use super::restore::{ArchiveOrigin, RestoreError, may_copy_keys};
-use super::restore_memory::{self, CopyMemory, MEMORY_REQUEST, RESPONSE_TIMEOUT};
-use crate::raft::{Consensus, IndexJumpError, MemberCallError, Peer};
+use super::restore::{ArchiveOrigin, RestoreError};
+use crate::raft::{Consensus, IndexJumpError, Peer};
 use crate::storage::{RestoreDemand, SpaceMonitor};
 use crate::telemetry::chain;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::number::{majority, to_u64};
 use konsul_state::{Index, StateError, View, decode_versioned, encode_versioned};
+use std::time::Duration;
 
-pub use super::restore_memory::MESSAGE_TAG;
-
+/// The first byte of the requests about a restore and of their responses. It differs from that of all other messages between members.
+pub const MESSAGE_TAG: u8 = b's';
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Roughly what the log adds to a key and its value: their lengths, the flags and two indexes.
 const LOG_BYTES_PER_KEY: u64 = 8;
 
@@ -26,40 +27,25 @@ enum VoterSpace {
     Silent,
 }
 
-/// The resources that a restore needs on each server.
-#[derive(Debug, Clone, Copy)]
-pub struct RestoreNeeds {
-    disk: RestoreDemand,
-    memory: CopyMemory,
-}
-
 /// Measures what the restore of this archive writes on a follower. This reads all keys.
-pub fn measure_demand(archive: &View) -> Result<RestoreNeeds, StateError> {
+pub fn measure_demand(archive: &View) -> Result<RestoreDemand, StateError> {
     let mut log_bytes = 0;
-    let mut memory = CopyMemory::default();
     archive.kv_each(b"", |entry| {
         log_bytes += to_u64(entry.key.len() + entry.value.len()) + LOG_BYTES_PER_KEY;
-        memory.add(entry.key, entry.value);
         Ok::<(), StateError>(())
     })?;
-    let disk = RestoreDemand { log_bytes, staged: archive.size_of_keys_if_staged()?, is_leader: false };
-    Ok(RestoreNeeds { disk, memory })
+    Ok(RestoreDemand { log_bytes, staged: archive.size_of_keys_if_staged()?, is_leader: false })
 }
 
-/// Fails if this node cannot continue the log after the archive, if the leader or a majority lacks the space, or if a server lacks the
-/// memory. `applied`: the index that the cluster has reached.
+/// Fails if this node cannot continue the log after the archive, or if the leader or a majority lacks the space. `applied`: the
+/// index that the cluster has reached.
 pub async fn check_restorable(
     consensus: &Consensus,
     own_space: &SpaceMonitor,
     origin: ArchiveOrigin,
     applied: Index,
-    RestoreNeeds { disk: demand, memory }: RestoreNeeds,
+    demand: RestoreDemand,
 ) -> Result<(), RestoreError> {
-    if may_copy_keys(consensus)
-        && let Some(shortage) = memory.shortage(consensus).await
-    {
-        return Err(RestoreError::TooLittleMemory { shortage });
-    }
     let own_id = consensus.identity().node_id;
     let members = consensus.status().members.into_iter();
     let voters: Vec<Peer> = members.filter(|member| member.is_voter).map(|member| member.peer).collect();
@@ -98,11 +84,9 @@ async fn space_of(consensus: &Consensus, own_space: &SpaceMonitor, voter: &Peer,
     let shortage = if voter.id == consensus.identity().node_id {
         own_shortage(consensus, own_space, &demand)
     } else {
-        // Versions up to 0.7.0 do not know the request. They are asked again when the keys are staged.
         match consensus.call_member(voter, &encode_versioned(MESSAGE_TAG, &demand), RESPONSE_TIMEOUT).await {
             Ok(response) => decode_versioned(MESSAGE_TAG, "shortage of space", &response).unwrap_or_default(),
-            Err(MemberCallError::UnsupportedRequest { .. }) => None,
-            Err(MemberCallError::NoResponse { .. }) => return VoterSpace::Silent,
+            Err(_) => return VoterSpace::Silent,
         }
     };
     shortage.map_or(VoterSpace::Enough, VoterSpace::Short)
@@ -110,14 +94,11 @@ async fn space_of(consensus: &Consensus, own_space: &SpaceMonitor, voter: &Peer,
 
 fn own_shortage(consensus: &Consensus, own_space: &SpaceMonitor, demand: &RestoreDemand) -> Option<String> {
     let abandoned_bytes = consensus.state().view().and_then(|view| view.staged_bytes()).unwrap_or(0);
-    own_space.shortage_for_restore(demand, abandoned_bytes, may_copy_keys(consensus))
+    own_space.shortage_for_restore(demand, abandoned_bytes, false)
 }
 
 /// Answers the request of another member. The response is empty if this version cannot read the request.
 pub fn respond_with_shortage(consensus: &Consensus, own_space: &SpaceMonitor, request: &[u8]) -> Bytes {
-    if request == MEMORY_REQUEST {
-        return restore_memory::encoded_free_bytes().into();
-    }
     let Ok(demand) = decode_versioned(MESSAGE_TAG, "demand of a restore", request) else { return Bytes::new() };
     encode_versioned(MESSAGE_TAG, &own_shortage(consensus, own_space, &demand)).into()
 }

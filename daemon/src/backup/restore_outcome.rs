@@ -28,8 +28,6 @@ pub(super) struct UnconfirmedCommit {
     pub(super) id: [u8; 16],
     /// The index of a step of this restore that was applied.
     pub(super) confirmed_index: Index,
-    /// Whether the commit may copy the keys, which leaves no record in the state.
-    pub(super) may_copy: bool,
 }
 
 impl UnconfirmedCommit {
@@ -60,9 +58,9 @@ impl UnconfirmedCommit {
         let switch_since_confirmed = last_switch.filter(|(_, index)| *index > self.confirmed_index);
         match switch_since_confirmed {
             Some((id, index)) if id == self.id => Ok(CommitOutcome::Committed(index)),
-            None if !self.may_copy => Ok(CommitOutcome::Discarded),
-            // The state cannot show the commit: a later restore has replaced its record, or a copy has left none.
-            Some(_) | None => {
+            None => Ok(CommitOutcome::Discarded),
+            // The state cannot show the commit: a later restore has replaced its record.
+            Some(_) => {
                 let consensus = consensus.clone();
                 tokio::task::spawn_blocking(move || self.search_log(&consensus)).await.map_err(|error| chain(&error))
             }
@@ -81,7 +79,7 @@ impl UnconfirmedCommit {
                 let Some(payload) = command_of(entry) else { continue };
                 let Ok(command) = command_of_entry(payload) else { continue };
                 match restore_step(command) {
-                    Some(Restore::Commit { id, .. } | Restore::AuditedCommit { id, .. }) if id == self.id => {
+                    Some(Restore::AuditedCommit { id, .. }) if id == self.id => {
                         return CommitOutcome::Committed(Index::new(after));
                     }
                     Some(Restore::Abort { id }) if id == self.id => return CommitOutcome::Discarded,

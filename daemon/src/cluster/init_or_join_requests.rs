@@ -52,6 +52,8 @@ pub struct InitOrJoinOutcome {
 pub enum InitOrJoinError {
     #[error("this node is busy: {activity}; see `konsulctl cluster status`")]
     Busy { activity: String },
+    #[error("this node is busy: {activity}; see `konsulctl cluster status`")]
+    Starting { activity: String },
     /// Another node refused the request.
     #[error("{why}")]
     Refused { why: String },
@@ -87,10 +89,19 @@ pub struct InitOrJoinActivity {
     pub description: String,
     /// Whether the node would accept a request now.
     pub is_idle: bool,
+    /// Whether the node is busy only because it has just started.
+    pub is_starting: bool,
     /// Addresses that may belong to members.
     pub contacts: Vec<String>,
     /// Whether the node is a member already, and still waits for the state.
     pub has_joined: bool,
+}
+
+impl InitOrJoinActivity {
+    fn into_refusal(self) -> InitOrJoinError {
+        let activity = self.description;
+        if self.is_starting { InitOrJoinError::Starting { activity } } else { InitOrJoinError::Busy { activity } }
+    }
 }
 
 /// Receives the requests in the node.
@@ -106,6 +117,7 @@ pub fn init_or_join_channel() -> (InitOrJoinHandle, InitOrJoinReceiver) {
     let activity = InitOrJoinActivity {
         description: "starting".to_owned(),
         is_idle: false,
+        is_starting: true,
         contacts: Vec::new(),
         has_joined: false,
     };
@@ -118,11 +130,11 @@ impl InitOrJoinHandle {
     pub async fn request(&self, kind: InitOrJoin, by: Requester) -> Result<InitOrJoinOutcome, InitOrJoinError> {
         let activity = self.activity();
         if !activity.is_idle {
-            return Err(InitOrJoinError::Busy { activity: activity.description });
+            return Err(activity.into_refusal());
         }
         let (reply, outcome) = oneshot::channel();
         let Ok(queue_slot) = self.requests.try_reserve() else {
-            return Err(InitOrJoinError::Busy { activity: activity.description });
+            return Err(activity.into_refusal());
         };
         // Set before the node takes the request, because a node that forms a cluster records who requested it.
         *lock(&self.requester) = Some(by);
@@ -145,6 +157,7 @@ impl InitOrJoinHandle {
         let mut activity = lock(&self.activity);
         activity.description = description.into();
         activity.is_idle = true;
+        activity.is_starting = false;
     }
 
     /// Reports an activity during which the node refuses requests.
@@ -152,6 +165,13 @@ impl InitOrJoinHandle {
         let mut activity = lock(&self.activity);
         activity.description = description.into();
         activity.is_idle = false;
+        activity.is_starting = false;
+    }
+
+    /// Reports that the node has a cluster on its disk, and starts.
+    pub fn set_starting_as_member(&self) {
+        self.set_busy("starting as a member");
+        lock(&self.activity).is_starting = true;
     }
 
     /// Reports that the node is a member. It serves clients as soon as it has received the state of its cluster.
@@ -197,7 +217,7 @@ mod tests {
         };
         assert_eq!(
             entry_handle.request(InitOrJoin::Init { datacenter: None }, by("a")).await,
-            Err(InitOrJoinError::Busy { activity: "starting".to_owned() })
+            Err(InitOrJoinError::Starting { activity: "starting".to_owned() })
         );
         entry_handle.set_available("waiting");
         assert_eq!(entry_handle.requester(), None, "nothing was taken yet");

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// The most connections of one host. An agent before 0.5.0 has one for each query that waits.
+/// The most connections of one host.
 pub(crate) const CONNECTIONS_PER_HOST_MAX: usize = 2_048;
 /// The contacts are read again after this time.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(1);

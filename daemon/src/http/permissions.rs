@@ -19,7 +19,7 @@ use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclChecked, AclWrite, Attribution, Author, Index, KeepHistory, Level, PermissionBasis,
-    Proposal, Resource, StateError, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, View,
+    Proposal, Resource, StateError, View,
 };
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -308,9 +308,7 @@ impl MemberContext {
     pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
         let consensus = self.cluster.consensus.clone();
         let acl = self.cluster.acl.clone();
-        let origin = if let Some(name) = request.person()
-            && consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
-        {
+        let origin = if let Some(name) = request.person() {
             ClientOrigin::Person { name: name.into(), is_administrator: request.client.agent().is_none() }
         } else {
             match request.client {
@@ -391,14 +389,8 @@ impl ClientProposer {
         ClientProposer { keep_history, ..self }
     }
 
-    /// Describes the client for the history of keys, and decides whether old values are kept. Returns `None` if the cluster version has no
-    /// history.
-    fn history_attribution(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
-        let version = self.consensus.state().cluster_clock().cluster_version();
-        // A command that requires the history gets an attribution even on an old version, so that it is refused because of the version.
-        if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
-            return None;
-        }
+    /// Describes the client for the history of keys, and decides whether old values are kept.
+    fn history_attribution(&self, accessor: Option<[u8; 16]>) -> Attribution<'_> {
         let author = match (accessor.filter(identifies_token), &self.origin) {
             (accessor, ClientOrigin::Person { name, is_administrator }) => {
                 Author::Person { name, accessor, is_administrator: *is_administrator }
@@ -411,7 +403,7 @@ impl ClientProposer {
         let lacks_space =
             self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_space_for_key_history();
         let keep_history = if lacks_space { KeepHistory::Never } else { self.keep_history };
-        Some(Attribution { author, keep_history })
+        Attribution { author, keep_history }
     }
 
     /// Allows the change for any client, because the request contains its own proof.
@@ -461,9 +453,6 @@ impl ClientProposer {
         allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
         let mut authorization = match self.consensus.state().acl_enforcement() {
-            AclEnforcement::Unsupported if acl_change.is_none() && self.keep_history != KeepHistory::Required => {
-                return Ok(self.consensus.propose_with_grouping(proposal, grouping).await?);
-            }
             AclEnforcement::Off { revocation_index } if acl_change.is_none() && !self.caller.is_via_link() => {
                 Ok(Authorization { revocation_index, basis: None, accessor: None })
             }
@@ -480,7 +469,7 @@ impl ClientProposer {
             let checked = AclChecked {
                 known_revocation_index: revocation_index,
                 basis,
-                attribution: self.history_attribution(accessor),
+                attribution: Some(self.history_attribution(accessor)),
                 proposal,
             };
             let Committed { index, outcome } = self.consensus.propose_with_grouping(&checked, grouping).await?;
@@ -512,10 +501,11 @@ impl ClientProposer {
         let revocation_index = view.revocation_index().map_err(ApiError::from)?;
         let accessor = guard.accessor();
         // A basis does not cover the policy of a link.
-        let has_basis = self.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
-            && !self.caller.is_via_link();
-        let basis =
-            if has_basis { Some(view.permission_basis(accessor, acl_change).map_err(ApiError::from)?) } else { None };
+        let basis = if self.caller.is_via_link() {
+            None
+        } else {
+            Some(view.permission_basis(accessor, acl_change).map_err(ApiError::from)?)
+        };
         Ok(Authorization { revocation_index, basis, accessor })
     }
 }

@@ -9,7 +9,7 @@ use super::signer::sealing_purpose;
 use super::tenants::{Tenant, Tenants};
 use super::{Issuer, IssuerError};
 use crate::telemetry::chain;
-use konsul_state::{StateError, Store, VERSION_OF_SESSIONS, View};
+use konsul_state::{StateError, Store, View};
 
 fn read_archived_tenants(view: &View) -> Result<Tenants, StateError> {
     let Some((record, _)) = view.cluster_record(TENANTS_KEY.as_bytes())? else { return Ok(Tenants::default()) };
@@ -24,10 +24,9 @@ impl Issuer {
         Ok(archived.list.into_iter().filter(|tenant| known.with_tenant(tenant.clone()).is_ok()).collect())
     }
 
-    /// Returns whether this cluster can have tenants: it can seal private keys, and its upgrade is finalized.
-    pub fn can_have_tenants(&self) -> Result<bool, StateError> {
-        let version = self.inner.consensus.cluster_version()?;
-        Ok(self.inner.signer.sealer().is_ok_and(|sealer| !sealer.lacks_join_tokens()) && version >= VERSION_OF_SESSIONS)
+    /// Returns whether this cluster can have tenants, which means that it can seal private keys.
+    pub fn can_have_tenants(&self) -> bool {
+        self.inner.signer.sealer().is_ok_and(|sealer| !sealer.lacks_join_tokens())
     }
 
     /// Adds these tenants with their clients, whose secrets stay valid. Returns how many were added.

@@ -7,7 +7,7 @@ use super::tenants::{Tenant, Tenants};
 use crate::jwt::PublicKeys;
 use crate::raft::{Consensus, Consistency};
 use arc_swap::ArcSwap;
-use konsul_state::{DecodeError, StateError, VERSION_OF_SESSIONS, View, WriteClusterRecord};
+use konsul_state::{DecodeError, StateError, View, WriteClusterRecord};
 use std::sync::Arc;
 
 pub(super) const TENANTS_KEY: &str = "tenants";
@@ -169,10 +169,6 @@ impl TenantStore {
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             let (value, index) = {
                 let view = self.consistent_view().await?;
-                if view.cluster_version()? < VERSION_OF_SESSIONS {
-                    let text = "tenants are available after the upgrade is finalized; see `konsulctl upgrade status`";
-                    return Err(IssuerError::Conflict(text.to_owned()));
-                }
                 let (before, index) = read_record_and_index(&view, key)?;
                 (change(&view, &before)?, index)
             };

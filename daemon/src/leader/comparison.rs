@@ -59,8 +59,8 @@ impl StateComparisonTask {
 
     async fn compare(&mut self) {
         let failed = match self.deps.consensus.state_comparer().compare().await {
-            // An outdated cluster version and the loss of leadership are not errors.
-            Ok(_) | Err(CompareError::ClusterVersionTooOld { .. } | CompareError::NoLeader) => None,
+            // The loss of leadership is not an error.
+            Ok(_) | Err(CompareError::NoLeader) => None,
             Err(error) => Some(error.to_string()),
         };
         if failed != self.last_error

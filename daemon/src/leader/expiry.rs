@@ -5,7 +5,7 @@ use crate::cluster::clock_skew;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::time::millis;
-use konsul_state::{AclWrite, PruneAudit, StateError, VERSION_OF_SESSIONS, View};
+use konsul_state::{AclWrite, PruneAudit, StateError, View};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -33,9 +33,6 @@ async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
     let audit_cutoff_ms = deps.config.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
-    if view.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {
-        return Ok(());
-    }
     // Reading may block for long, because there may be very many tokens.
     let expired = tokio::task::spawn_blocking(move || find_expired(&view, now_ms, audit_cutoff_ms)).await;
     let expired = expired.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;

@@ -14,7 +14,7 @@ use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_api::text_formats::check::UNREACHABLE_OUTPUT;
 use konsul_state::{
     CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Locality, Node, Registration, RegistrationOrigin,
-    SERF_HEALTH, Service, StateError, StringPairs, VERSION_OF_SESSIONS, View,
+    SERF_HEALTH, Service, StateError, StringPairs, View,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -113,9 +113,6 @@ impl MemberRegistrar {
     /// Writes the rows of the members that differ from the catalog. If the set of members has changed, also removes the former ones.
     async fn register(&mut self, report: &Report) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
-        if consensus.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {
-            return Ok(());
-        }
         if !self.has_caught_up {
             consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
             self.has_caught_up = true;

@@ -34,7 +34,7 @@ use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::problems::record_datacenter_name;
-use crate::raft::{Consensus, Role};
+use crate::raft::{Consensus, Role, has_served_version};
 use crate::tasks::TaskTracker;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -137,7 +137,8 @@ async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
             ended_term.end().await;
             continue;
         }
-        if is_leader && deps.consensus.leading_term() == Some(status.term) {
+        // A cluster that is too old to be served only elects and replicates, until it has raised its version.
+        if is_leader && deps.consensus.leading_term() == Some(status.term) && has_served_version(&deps.consensus) {
             let term = leading.get_or_insert_with(|| LeaderTerm::begin(deps, status.term));
             term.clock.keep_running();
         }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use konsul_api::link::{LinkHeartbeat, LinkState};
 use konsul_api::text::from_hex;
+use konsul_api::upgrade::TOO_OLD_TEXT;
 use konsul_state::{Index, Link, OutgoingLink, WatchKind};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -25,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 pub const HEARTBEAT_PATH: &str = "/v1/internal/link/heartbeat";
+pub const DNS_PATH: &str = "/v1/internal/link/dns";
 /// The pause between two heartbeats. With the next limit, a cut is known after 10 s at most.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time limit of a heartbeat. It is enough to notice a silent server, and to connect to another one.
@@ -233,6 +235,9 @@ impl Connection<'_> {
             Err(HeartbeatError::Failed(cause)) => self.record_failure(upstream, cause),
             Ok((LinkHeartbeat { datacenter, .. }, _)) if datacenter != self.id.datacenter => {
                 self.set_state(LinkState::Renamed, format!("the datacenter is now called {datacenter:.63}"));
+            }
+            Ok(_) if upstream::runs_unsupported_release(upstream, DNS_PATH).await => {
+                self.set_state(LinkState::Unreachable, format!("{} {TOO_OLD_TEXT}", self.id.datacenter));
             }
             Ok((heartbeat, took)) => {
                 self.record_response(upstream, &heartbeat, took);

@@ -11,7 +11,7 @@ mod failover;
 pub mod report;
 pub mod setup;
 
-pub use connection::{HEARTBEAT_PATH, LinkDeps, LinkDown, all_links_topic};
+pub use connection::{DNS_PATH, HEARTBEAT_PATH, LinkDeps, LinkDown, all_links_topic};
 pub use delegation::{Access, PERMISSIONS_HEADER, parse_permissions};
 pub use failover::{FailoverOutcome, ONLY_DRAINED_HEADER, first_with_instances};
 

@@ -4,7 +4,8 @@ use super::remote_catalog::RemoteCatalog;
 use crate::checks::{Catalog as _, CatalogError, LOCAL_FAULTS_CHECK_ID, RowSelection};
 use crate::raft::{LocalFault, LocalFaults};
 use crate::telemetry::chain;
-use crate::upstream::{Upstream, channel_failure};
+use crate::upstream::{Upstream, channel_failure, runs_unsupported_release};
+use konsul_api::upgrade::TOO_OLD_TEXT;
 use konsul_state::{CatalogWrite, Check, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,10 +37,13 @@ fn channel_fault(upstream: &Upstream) -> Option<LocalFault> {
 }
 
 async fn server_version_fault(upstream: &Upstream) -> Option<LocalFault> {
-    let server = channel_failure::find_outdated_server(upstream).await?;
+    if !runs_unsupported_release(upstream, "/v1/internal/agent/dns").await {
+        return None;
+    }
+    let server = upstream.current_server()?;
     Some(LocalFault {
         text: "is too new for its servers".to_owned(),
-        cause: format!("it needs servers of 0.5.0 or later, but {server} runs an earlier version; upgrade the servers"),
+        cause: format!("{server} {TOO_OLD_TEXT}"),
         prevents_serving: true,
     })
 }
@@ -75,7 +79,7 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
 }
 
 fn fault_registration<'r>(host: &'r str, name: &'r str, output: &'r str) -> Registration<'r> {
-    // Any other status would withdraw the services of the host. Earlier versions remove the row like that of a deleted file.
+    // Any other status would withdraw the services of the host.
     let status = CheckStatus::Passing;
     let origin = RegistrationOrigin::ConfigFile;
     let check = Check { id: LOCAL_FAULTS_CHECK_ID, name, output, status, origin, ..Check::default() };

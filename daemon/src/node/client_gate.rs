@@ -2,14 +2,15 @@
 //!
 //! A restarted member answers at once, from the state that it has. A node that has just joined has no state yet: it would report
 //! that existing services do not exist, and it would not enforce access control. Therefore it first applies everything that its
-//! leader has. Until then it answers like a node without a cluster. So do the nodes of a bootstrap token until a majority has joined.
+//! leader has. Until then it answers like a node without a cluster. So do the nodes of a bootstrap token until a majority has joined,
+//! and the members of a cluster that is too old to be served, until they have raised its version.
 
 use super::{enter, supervise};
 use crate::checks::{ChecksTask, HostChecks};
 use crate::cluster::forming::bootstrap_token::{self, BootstrapState};
 use crate::cluster::init_or_join_requests::{InitOrJoinHandle, InitOrJoinRequest};
 use crate::http::{BecomeMemberRequest, ClusterHandles};
-use crate::raft::Consensus;
+use crate::raft::{self, Consensus};
 use crate::systemd::ReadyCondition;
 use crate::tasks::TaskTracker;
 use std::pin::pin;
@@ -28,6 +29,11 @@ pub(super) fn has_applied_own_join(consensus: &Consensus) -> bool {
         tracing::warn!(%error, "cannot read the members from the state; this node waits for the leader");
         false
     })
+}
+
+/// Returns whether this node has a state, but of a cluster version that it does not serve.
+pub(super) fn awaits_served_version(consensus: &Consensus) -> bool {
+    !raft::has_served_version(consensus) && has_applied_own_join(consensus)
 }
 
 /// The parts that start when the node may answer clients.
@@ -79,8 +85,15 @@ impl ClientGate {
         let bootstrap = self.bootstrap.clone();
         let handle = self.init_or_join_handle.clone();
         let mut received = pin!(async {
+            // A node that receives its first state has no cluster version yet.
+            if !has_applied_own_join(&consensus) && !supervise::sync_with_leader(&consensus, stop).await {
+                return false;
+            }
+            let raised = raft::until_served_version(&consensus, |why| handle.set_busy(why));
             let complete = bootstrap_token::until_complete(&consensus, &bootstrap, |why| handle.set_incomplete(why));
-            supervise::sync_with_leader(&consensus, stop).await && stop.run_until_cancelled(complete).await.is_some()
+            stop.run_until_cancelled(Box::pin(raised)).await.is_some()
+                && supervise::sync_with_leader(&consensus, stop).await
+                && stop.run_until_cancelled(complete).await.is_some()
         });
         // If this takes long, the operator who requested the join gets the response early, and the wait continues.
         let is_received = match tokio::time::timeout(JOIN_REPLY_DELAY_MAX, &mut received).await {

@@ -80,7 +80,7 @@ impl Node {
             // A failure is reported to the operator who requested the attempt. The configured token is tried again after a pause.
             match (stored, request) {
                 (Ok(identity), request) => {
-                    sources.handle.set_busy("starting as a member");
+                    sources.handle.set_starting_as_member();
                     return Ok((identity, request));
                 }
                 (Err(error), Some(request)) => {

@@ -50,6 +50,7 @@ fn reply_from_error(error: &CallError) -> SurveyReply {
         ConnectError::Tls { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
             SurveyReply::HandshakeFailed(why)
         }
+        ConnectError::PeerTooOld { .. } => SurveyReply::HandshakeFailed(why),
         ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
             SurveyReply::Silent(why)
         }

@@ -555,7 +555,6 @@ fn header_number(headers: &HeaderMap, name: &'static str) -> Option<u64> {
     header_text(headers, name)?.parse().ok()
 }
 
-/// A server before 0.7.0 sends an empty list until it knows the members.
 fn parse_servers(list: &str) -> Vec<String> {
     list.split_terminator(',').map(str::to_owned).collect()
 }

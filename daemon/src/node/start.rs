@@ -33,7 +33,7 @@ use crate::issuer::Issuer;
 use crate::link::{LinkDeps, Links};
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
-use crate::raft::{Consensus, ConsensusInputs};
+use crate::raft::{self, Consensus, ConsensusInputs};
 use crate::shutdown::ReloadSignals;
 use crate::storage::{Identity, SpaceMonitor};
 use crate::systemd::{ReadyCondition, Supervisor};
@@ -373,7 +373,8 @@ impl Node {
         let founding = open.peer_handler.forming.bootstrap.founding(consensus.identity().cluster_id);
         let is_cluster_formed = founding.is_none() && !origin::is_incomplete(&consensus);
         // DNS begins to answer here if this node has the state already.
-        let has_state = is_cluster_formed && (forms_cluster || client_gate::has_applied_own_join(&consensus));
+        let has_served_state = client_gate::has_applied_own_join(&consensus) && raft::has_served_version(&consensus);
+        let has_state = is_cluster_formed && (forms_cluster || has_served_state);
         if has_state && let Some(sender) = open.dns_state_sender.take() {
             // Sending fails if DNS is off.
             drop(sender.send(consensus.clone()));

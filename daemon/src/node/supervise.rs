@@ -156,8 +156,10 @@ pub(super) async fn report_when_caught_up(consensus: Consensus, caught_up: Ready
 pub(super) async fn report_started_if_leaderless(consensus: Consensus, supervisor: Supervisor) {
     let mut last_able_at = Instant::now();
     while !supervisor.is_ready() {
-        let is_able_to_catch_up =
-            consensus.leader().is_some() && consensus.fence_reason().is_none() && !origin::is_incomplete(&consensus);
+        let is_able_to_catch_up = consensus.leader().is_some()
+            && consensus.fence_reason().is_none()
+            && !origin::is_incomplete(&consensus)
+            && !super::client_gate::awaits_served_version(&consensus);
         if is_able_to_catch_up {
             last_able_at = Instant::now();
         } else if last_able_at.elapsed() >= LEADER_TIMEOUT {

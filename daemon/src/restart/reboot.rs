@@ -10,8 +10,7 @@ use crate::raft::{Consensus, Consistency};
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::reboot::RebootAssessment;
 use konsul_state::{
-    CheckStatus, SERF_HEALTH, StateError, VERSION_OF_CLIENT_ISOLATION, View, WriteClusterRecord, decode_versioned,
-    encode_versioned, fields,
+    CheckStatus, SERF_HEALTH, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields,
 };
 
 /// Followed by the name of the host in lower case. An empty record means that the host does not wait.
@@ -89,10 +88,7 @@ pub fn assess(view: &View, request: AssessmentRequest<'_>) -> Result<RebootAsses
     let AssessmentRequest { host, now_ms, is_automatic, is_complete } = request;
     let (lock, _) = restart_lock::read_lock(view)?;
     let held_lock = turn_of(&lock, host).is_some();
-    let obstacle = if view.cluster_version()? < VERSION_OF_CLIENT_ISOLATION {
-        // A server of the previous version cannot read the turn.
-        Some("the upgrade of the cluster is not complete; run `konsulctl upgrade finalize` on a server".to_owned())
-    } else if view.node(host)?.is_none() {
+    let obstacle = if view.node(host)?.is_none() {
         Some(format!("{host} is not in the catalog yet"))
     } else if held_lock {
         None

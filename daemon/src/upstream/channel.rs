@@ -9,7 +9,6 @@ use hyper::client::conn::http2;
 use hyper::rt::Executor as _;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustls::CertificateError;
 use socket2::SockRef;
 use std::error::Error as _;
 use std::io::{self, ErrorKind};
@@ -96,12 +95,6 @@ impl ServerChannel {
     pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, SendFailure> {
         Ok(self.requests.clone().try_send_request(request).await?)
     }
-}
-
-/// Returns whether the server may not know the protocol of channels. It then takes this host for a member, and presents no CA that fits the pin.
-pub(super) fn may_be_unsupported(error: &io::Error) -> bool {
-    let of_tls = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
-    matches!(of_tls, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
 }
 
 /// Returns whether a ping or TCP has timed out. A server that stops closes the connection instead.

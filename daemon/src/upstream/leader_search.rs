@@ -22,8 +22,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(8);
 
 /// Returns why a server has refused a request.
 pub fn error_reason(response: &Response<Bytes>) -> Option<ErrorReason> {
-    let header = response.headers().get(REASON).and_then(|value| value.to_str().ok());
-    ErrorReason::of_response(response.status().as_u16(), header, &String::from_utf8_lossy(response.body()))
+    ErrorReason::from_header(response.headers().get(REASON)?.to_str().ok()?)
 }
 
 /// Returns whether a server has refused a request because it has no leader.

@@ -34,13 +34,8 @@ impl LinkGrant {
 
     /// Returns `None` if the response has not crossed a link.
     pub fn from_headers(headers: &HeaderMap) -> Option<LinkGrant> {
-        let value = headers.get(LinkGrant::HEADER)?;
-        let parse = || {
-            let (index, hash) = value.to_str().ok()?.split_once('/')?;
-            Some(LinkGrant { policy_index: Index::new(index.parse().ok()?), rules_hash: hash.parse().ok()? })
-        };
-        // Servers of 1.0.0 send `true`.
-        Some(parse().unwrap_or_else(|| LinkGrant::of_policy(Index::ZERO)))
+        let (index, hash) = headers.get(LinkGrant::HEADER)?.to_str().ok()?.split_once('/')?;
+        Some(LinkGrant { policy_index: Index::new(index.parse().ok()?), rules_hash: hash.parse().ok()? })
     }
 }
 
@@ -49,13 +44,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_is_read_as_it_was_written_and_that_of_an_older_server_is_the_earliest_one() {
+    fn a_grant_is_read_as_it_was_written() {
         let mut headers = HeaderMap::new();
         assert_eq!(LinkGrant::from_headers(&headers), None);
         let grant = LinkGrant { policy_index: Index::new(7), rules_hash: u64::MAX };
         grant.write_header(&mut headers);
         assert_eq!(LinkGrant::from_headers(&headers), Some(grant));
-        headers.insert(LinkGrant::HEADER, "true".parse().unwrap());
-        assert_eq!(LinkGrant::from_headers(&headers), Some(LinkGrant::of_policy(Index::ZERO)));
     }
 }

@@ -14,6 +14,7 @@ mod last_responses;
 mod leader_search;
 mod link_grant;
 mod nearness;
+mod release_probe;
 mod request;
 mod servers;
 mod silent_channels;
@@ -41,11 +42,13 @@ pub use last_responses::LastResponses;
 pub use leader_search::{error_reason, is_no_leader_error, report_missing_leader, seek_channel_with_leader};
 pub use link_grant::LinkGrant;
 pub use nearness::known_server_count;
+pub use release_probe::{FRAMED_DNS_REPLY_TYPE, is_framed_dns_reply, runs_unsupported_release};
 pub use request::{Body, LEADER_PATH, RENEW_SESSION_PATH, build_request, clone_if_buffered};
 use request::{clone_if_idempotent, leader_address_request};
 use servers::RankedServers;
 use silent_channels::SilentChannels;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -101,8 +104,8 @@ struct UpstreamInner {
     tasks: TaskTracker,
     state: Mutex<ConnectionState>,
     own_request_slots: Semaphore,
-    /// A server that may be too old for a channel, if the last attempt to open one has failed at all servers.
-    outdated_server: Mutex<Option<String>>,
+    /// Set as soon as a server has shown that it runs a supported release.
+    is_release_supported: AtomicBool,
     /// Runs the channel.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
@@ -202,7 +205,7 @@ impl Upstream {
             tasks,
             state: Mutex::new(state),
             own_request_slots,
-            outdated_server: Mutex::default(),
+            is_release_supported: AtomicBool::new(false),
             runtime,
             confirmed_not_cloned: OnceCell::new(),
             leader_lost: Notify::new(),
@@ -478,7 +481,6 @@ impl Upstream {
     /// Opens a channel. Tries each server once, beginning with the one in use. The error describes the last failure.
     async fn try_servers(self) -> Result<Arc<ServerChannel>, String> {
         let mut why = "no server is known".to_owned();
-        let mut outdated_server = None;
         let mut untried = self.state().servers.all().len();
         while untried > 0 {
             let moved = self.server_switch_token();
@@ -497,20 +499,15 @@ impl Upstream {
                     state.channel = if self.shared.tasks.is_closed() { None } else { Some(Arc::clone(&channel)) };
                     state.connect_attempt = None;
                     state.all_connects_failed = false;
-                    *lock(&self.shared.outdated_server) = None;
                     return Ok(channel);
                 }
                 Err(error) => {
-                    if outdated_server.is_none() && channel::may_be_unsupported(&error) {
-                        outdated_server = Some(server.clone());
-                    }
                     why = format!("{server}: {}", chain(&error));
                     state.switch_away_from(&server);
                     untried -= 1;
                 }
             }
         }
-        *lock(&self.shared.outdated_server) = outdated_server;
         let mut state = self.state();
         state.connect_attempt = None;
         state.all_connects_failed = true;

@@ -6,7 +6,6 @@ use crate::fields::fields;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::rows::{self, Row};
 use crate::schema::AGENTS;
-use crate::version::VERSION_OF_AGENTS;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 
@@ -45,7 +44,7 @@ pub struct RemoveAgent<'a> {
 fields!(RemoveAgent<'a> { name, now_ms, requested_by, client_address });
 
 // The outcome is whether the host existed.
-proposal!(RemoveAgent<'_>: 33, "agent_remove", since VERSION_OF_AGENTS, expect_written -> bool);
+proposal!(RemoveAgent<'_>: 33, "agent_remove", expect_written -> bool);
 
 impl<'a> LogCommand<'a> for RemoveAgent<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {

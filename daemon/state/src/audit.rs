@@ -8,7 +8,7 @@ use crate::fields::{decode_versioned, encode_versioned, fields};
 use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::AUDIT;
 use crate::table::KeyAndValue;
-use crate::version::{VERSION_MIN, VERSION_OF_SESSIONS};
+use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 use std::ops::Bound;
@@ -91,7 +91,7 @@ pub(crate) fn decode<'t>(key: &[u8], record: &'t [u8]) -> Result<AuditRow<'t>, D
 }
 
 // Adds rows to the audit. Some other commands add their own rows.
-proposal!(Vec<AuditEvent<'_>>: 13, "audit", since VERSION_MIN, expect_no_result -> ());
+proposal!(Vec<AuditEvent<'_>>: 13, "audit", expect_no_result -> (), since VERSION_MIN);
 
 impl<'a> LogCommand<'a> for Vec<AuditEvent<'a>> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
@@ -118,7 +118,7 @@ pub struct PruneAudit {
 fields!(PruneAudit { before_ms });
 
 // The outcome is whether there were any such rows.
-proposal!(PruneAudit: 32, "audit", since VERSION_OF_SESSIONS, expect_written -> bool);
+proposal!(PruneAudit: 32, "audit", expect_written -> bool);
 
 impl LogCommand<'_> for PruneAudit {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {

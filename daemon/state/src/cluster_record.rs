@@ -38,7 +38,7 @@ pub struct WriteClusterRecord<'a> {
 fields!(WriteClusterRecord<'a> { key, value, index });
 
 // The outcome is whether the record had the expected index and was therefore written.
-proposal!(WriteClusterRecord<'_>: 14, "record", since VERSION_MIN, expect_written -> bool);
+proposal!(WriteClusterRecord<'_>: 14, "record", expect_written -> bool, since VERSION_MIN);
 
 impl<'a> LogCommand<'a> for WriteClusterRecord<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {

@@ -215,26 +215,6 @@ pub fn grows_state(command: &[u8]) -> bool {
     Command::decode(command).map_or(true, |command| command.adds_data())
 }
 
-/// Whether an encoded command contains a change by a client whose permissions no node has checked. Only nodes of the first release with
-/// access control propose such commands, as long as they do not know that it is on. Newer nodes put each change of a client into
-/// [`Command::AclChecked`], so a new command needs no line here.
-pub fn lacks_acl_check(command: &[u8]) -> bool {
-    match Command::decode(command) {
-        Ok(Command::Group(members)) => members.into_iter().any(lacks_acl_check),
-        // Nodes propose other commands as well, for example to report the results of checks and to restore archives.
-        Ok(command) => matches!(
-            command,
-            Command::Kv(_)
-                | Command::Txn(_)
-                | Command::Batch(_)
-                | Command::Lock(_)
-                | Command::Session(_)
-                | Command::Event(_)
-        ),
-        Err(_) => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,6 @@ use crate::fields::fields;
 use crate::proposal::{LogCommand, expect_no_result, proposal};
 use crate::scan::Record;
 use crate::schema::{SM, sm};
-use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 use std::fmt;
@@ -76,7 +75,7 @@ pub struct CheckPoint;
 
 fields!(CheckPoint {});
 
-proposal!(CheckPoint: 16, "check_point", since VERSION_MIN, expect_no_result -> ());
+proposal!(CheckPoint: 16, "check_point", expect_no_result -> ());
 
 impl LogCommand<'_> for CheckPoint {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {

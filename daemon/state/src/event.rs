@@ -5,7 +5,6 @@ use crate::fields::fields;
 use crate::proposal::{LogCommand, expect_no_result, proposal};
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::EVENTS;
-use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 
@@ -44,7 +43,7 @@ impl Event<'_> {
 fields!(Event<'a> { random_id_prefix, name, payload, node_filter, service_filter, tag_filter });
 
 // An event needs a log index of its own, because its id contains the index.
-proposal!(Event<'_>: 28, "event", since VERSION_OF_SESSIONS, expect_no_result -> ());
+proposal!(Event<'_>: 28, "event", expect_no_result -> ());
 
 impl<'a> LogCommand<'a> for Event<'a> {
     /// Stores the event, and deletes the oldest one if there are too many.

@@ -78,7 +78,7 @@ pub use changes::{Changes, SessionChange, SessionEndReason, WatchKind};
 pub use check::{Check, CheckStatus, RegistrationOrigin};
 pub use cluster_record::{RECORD_BYTES_MAX, WriteClusterRecord};
 pub use codec::{DecodeError, Reader, Writer};
-pub use command::{Command, grows_state, lacks_acl_check};
+pub use command::{Command, grows_state};
 pub use digest::{CheckPoint, Digest, Digester};
 pub use error::StateError;
 pub use event::{EVENTS_MAX, Event};
@@ -96,7 +96,7 @@ pub use limits::RowLimit;
 pub use link::{IncomingLink, Link, OutgoingLink, WriteLink};
 pub use lock::LockWrite;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
-pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnResult};
+pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnFailureCause, TxnResult};
 pub use prepared_query::{PreparedQuery, PreparedQueryWrite};
 pub use proposal::{NotApplied, Proposal};
 pub use quoted::{is_printable, quoted};
@@ -112,8 +112,7 @@ pub use stream_hash::StreamHash;
 pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
-    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CLIENT_ISOLATION,
-    VERSION_OF_CLIENT_PACE, VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS, VERSION_OF_LOG_SEGMENTS,
-    VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
+    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_KEY_SWITCH,
+    VERSION_OF_LINKS, VERSION_OF_SAFE_DEFAULTS, VERSION_OF_SESSIONS, VERSION_SERVED_MIN, version_features,
 };
 pub use view::{RaftPosition, View};

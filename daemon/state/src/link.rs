@@ -8,7 +8,6 @@ use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::rows::{self, Row, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::LINKS;
-use crate::version::VERSION_OF_LINKS;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 
@@ -71,7 +70,7 @@ pub struct WriteLink<'a> {
 fields!(WriteLink<'a> { link, index, event });
 
 // The outcome is whether the row had the expected index and was therefore written.
-proposal!(WriteLink<'_>: 37, "link", since VERSION_OF_LINKS, expect_written -> bool);
+proposal!(WriteLink<'_>: 37, "link", expect_written -> bool);
 
 impl WriteLink<'_> {
     fn invalid_reason(&self) -> Option<String> {

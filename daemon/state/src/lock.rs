@@ -8,7 +8,7 @@ use crate::fields::{Decode, encoded, fields};
 use crate::kv::{self, EntryHead, RestoredHead, tombstone};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, STAGED, sm};
-use crate::version::{self, VERSION_OF_LINKS, VERSION_OF_SESSIONS};
+use crate::version::{self, VERSION_OF_LINKS};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 use std::fmt;
@@ -45,7 +45,6 @@ impl Proposal for LockWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = Some(22);
     const METRIC_LABELS: &'static [&'static str] = &["lock", "unlock"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {

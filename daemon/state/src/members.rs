@@ -33,7 +33,7 @@ pub struct FormCluster {
     pub version: u32,
 }
 
-/// The number for the first cluster version. The first release supports only this number.
+/// The number of the command for cluster version 1, which names no version.
 const TAG_FORM_CLUSTER: u8 = 4;
 /// The number for any other cluster version.
 const TAG_FORM_WITH_VERSION: u8 = 17;
@@ -148,7 +148,7 @@ pub struct RetireMember {
 
 fields!(RetireMember { node_id });
 
-proposal!(RetireMember: 15, "retire", since VERSION_MIN, expect_no_result -> ());
+proposal!(RetireMember: 15, "retire", expect_no_result -> (), since VERSION_MIN);
 
 impl LogCommand<'_> for RetireMember {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {

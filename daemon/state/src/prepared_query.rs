@@ -9,7 +9,6 @@ use crate::limits::RowLimit;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{PREPARED_QUERIES, PREPARED_QUERIES_BY_NAME};
-use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
 
@@ -55,7 +54,6 @@ impl Proposal for PreparedQueryWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = Some(29);
     const METRIC_LABELS: &'static [&'static str] = &["prepared_query"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {

@@ -2,8 +2,9 @@
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode};
-use crate::outcome::Outcome;
+use crate::outcome::{NOT_UNDOABLE_PREFIX, NOT_UNDOABLE_SUFFIX, Outcome};
 use crate::table::TableId;
+use crate::version::VERSION_SERVED_MIN;
 use crate::writes::Writes;
 use crate::{Index, StateError};
 use std::borrow::Cow;
@@ -16,8 +17,9 @@ pub trait Proposal: Encode {
     const COMMAND_TAG: Option<u8>;
     /// The names of the command in metrics. A command with several variants may have a name for each of them.
     const METRIC_LABELS: &'static [&'static str];
-    /// The first cluster version that has this command.
-    const CLUSTER_VERSION_MIN: u32;
+    /// The lowest cluster version at which this command may be proposed. It is lower than the default only for the commands that a cluster
+    /// needs to reach that version.
+    const CLUSTER_VERSION_MIN: u32 = VERSION_SERVED_MIN;
     /// Whether the command may share a log entry, and therefore an index, with commands of other clients.
     const GROUPABLE: bool = false;
 
@@ -31,7 +33,7 @@ pub trait Proposal: Encode {
         Self::METRIC_LABELS[self.metric_label_position()]
     }
 
-    /// Returns the first cluster version that has this variant.
+    /// Returns the lowest cluster version at which this variant may be proposed.
     fn cluster_version_min(&self) -> u32 {
         Self::CLUSTER_VERSION_MIN
     }
@@ -79,12 +81,26 @@ pub(crate) enum ChangeScope {
     CheckAndLockedKeys,
 }
 
-/// The reason why a command in the log had no effect.
+/// The reason why a command had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotApplied {
     /// The state machine refused the command. The text contains the reason and what to do.
     #[error("{0}")]
     Refused(String),
+    /// The client has asked for a change that can be undone, and the history cannot keep the old values, for this reason.
+    #[error("{NOT_UNDOABLE_PREFIX}{0}{NOT_UNDOABLE_SUFFIX}")]
+    NotUndoable(String),
+    /// The command was not proposed, because not every member may support it.
+    #[error(
+        "the cluster is at version {current}, and this needs version {needed}: upgrade every node, then run `konsulctl upgrade \
+         finalize`"
+    )]
+    VersionTooOld {
+        /// The version of the cluster.
+        current: u32,
+        /// The version that the command needs.
+        needed: u32,
+    },
     /// This command cannot have the received outcome, so the leader runs a different version of the binary.
     #[error("the leader answered {0:?}, which is not an outcome of this command")]
     UnexpectedOutcome(Outcome),
@@ -94,6 +110,7 @@ impl From<Outcome> for NotApplied {
     fn from(outcome: Outcome) -> NotApplied {
         match outcome {
             Outcome::Refused(why) => NotApplied::Refused(why),
+            Outcome::NotUndoable(obstacle) => NotApplied::NotUndoable(obstacle),
             other => NotApplied::UnexpectedOutcome(other),
         }
     }
@@ -114,14 +131,14 @@ pub(crate) fn expect_none_or_written(outcome: Outcome) -> Result<bool, NotApplie
 }
 
 /// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`expect_no_result`] or [`expect_written`]
-/// converts: `proposal!(Command: 1, "name", since VERSION, expect_written -> bool)`.
+/// converts: `proposal!(Command: 1, "name", expect_written -> bool)`. A final `since VERSION` sets [`Proposal::CLUSTER_VERSION_MIN`].
 macro_rules! proposal {
-    ($type:ty: $number:literal, $label:literal, since $since:ident, $convert:ident -> $outcome:ty) => {
+    ($type:ty: $number:literal, $label:literal, $convert:ident -> $outcome:ty $(, since $since:ident)?) => {
         impl $crate::Proposal for $type {
             type Outcome = $outcome;
             const COMMAND_TAG: Option<u8> = Some($number);
             const METRIC_LABELS: &'static [&'static str] = &[$label];
-            const CLUSTER_VERSION_MIN: u32 = $since;
+            $(const CLUSTER_VERSION_MIN: u32 = $since;)?
 
             fn convert_outcome(outcome: $crate::Outcome) -> Result<$outcome, $crate::NotApplied> {
                 $convert(outcome)

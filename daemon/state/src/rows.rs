@@ -24,12 +24,7 @@ pub struct Row<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredRow(pub(crate) Vec<u8>);
 
-impl StoredRow {
-    /// Returns a row with the same indexes and another value.
-    pub(crate) fn with_value(&self, value: &impl Encode) -> StoredRow {
-        StoredRow(self.0.iter().copied().take(HEAD_BYTES).chain(encoded(value)).collect())
-    }
-}
+impl StoredRow {}
 
 const RECORD_VERSION: u8 = 1;
 /// The size of the version and two indexes.

@@ -9,16 +9,15 @@
 //! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
 //! | 6 | links between datacenters ([`crate::JoinRole::Datacenter`], [`crate::WriteLink`]) |
 //! | 7 | the deletion of replaced keys in steps ([`crate::Restore::Sweep`]) |
+//! | 8 | see [`VERSION_OF_SAFE_DEFAULTS`] |
 //!
-//! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
-//! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
+//! A binary applies the entries of every version, by the rules of that version. Since version 5 the state machine keeps the index of a
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
 //! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
 //! version 7 a restore switches two tables of keys instead of copying one.
 //!
-//! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
-//! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because
-//! older binaries could then read formats that they do not support.
+//! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
+//! it further, once every member supports the next one. The version is never lowered.
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{encoded, fields};
@@ -27,19 +26,12 @@ use crate::schema::{SM, sm};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 
-/// The oldest cluster version that this binary supports.
+/// The oldest cluster version whose log this binary applies.
 pub const VERSION_MIN: u32 = 1;
+/// The oldest cluster version at which this binary serves clients: that of Konsul 1.1.0.
+pub const VERSION_SERVED_MIN: u32 = 7;
 /// The newest cluster version that this binary supports. A new cluster begins with it.
-pub const VERSION_MAX: u32 = 7;
-
-/// The first cluster version whose log may contain check points.
-pub const VERSION_OF_CHECK_POINTS: u32 = 2;
-
-/// The first cluster version in which a leader may report in its append requests that it has lost contact to a majority.
-pub const VERSION_OF_QUORUM_LOSS_FLAG: u32 = 2;
-
-/// The first cluster version in which nodes store their log in segment files.
-pub const VERSION_OF_LOG_SEGMENTS: u32 = 3;
+pub const VERSION_MAX: u32 = 8;
 
 /// The first cluster version with sessions, locks and the catalog, and with times in every log entry.
 pub const VERSION_OF_SESSIONS: u32 = 3;
@@ -56,31 +48,13 @@ pub const VERSION_OF_LINKS: u32 = 6;
 /// The first cluster version in which the last step of a restore takes constant time and memory.
 pub const VERSION_OF_KEY_SWITCH: u32 = 7;
 
-/// The first cluster version in which a follower tells the leader that the clients of a group will not write again at once.
-pub const VERSION_OF_CLIENT_PACE: u32 = 7;
+/// The first cluster version with the rules and commands of Konsul 2.0. Messages between members name the cause of a refusal as a value.
+pub const VERSION_OF_SAFE_DEFAULTS: u32 = 8;
 
-/// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
+/// Describes what an operator gains by raising the cluster to this version; `None`: no operator does that, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
-    match version {
-        VERSION_OF_CHECK_POINTS => Some(
-            "the states of all nodes are compared, and a node whose state differs is fenced; a node whose leader has \
-             lost its majority is not ready",
-        ),
-        VERSION_OF_LOG_SEGMENTS => Some(
-            "services, health checks, sessions and locks; and a log format that needs one flush per write, to which \
-             each node converts its log at its next restart",
-        ),
-        VERSION_OF_AGENTS => Some(
-            "agents: hosts that use the cluster without being members; and a history of keys, with which changes can be undone",
-        ),
-        VERSION_OF_CLIENT_ISOLATION => Some(
-            "the deletion of tokens, policies and keys does not affect the writes and blocking queries of other clients; \
-             Locality and SocketPath in the catalog; the policy builtin/global-read-only; and the names of persons in the history of keys",
-        ),
-        VERSION_OF_LINKS => Some("links between datacenters"),
-        VERSION_OF_KEY_SWITCH => Some("restores of any size without a pause, and without more memory"),
-        _ => None,
-    }
+    (version == VERSION_OF_SAFE_DEFAULTS)
+        .then_some("the safer rules of Konsul 2.0 for keys, their history and the catalog")
 }
 
 /// Raises the cluster version. From here on the log may contain commands of this version. The version is never lowered.
@@ -93,7 +67,7 @@ pub struct UpgradeCluster {
 fields!(UpgradeCluster { target_version });
 
 // The outcome is whether the version was lower before.
-proposal!(UpgradeCluster: 18, "upgrade", since VERSION_MIN, expect_written -> bool);
+proposal!(UpgradeCluster: 18, "upgrade", expect_written -> bool, since VERSION_MIN);
 
 impl LogCommand<'_> for UpgradeCluster {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
@@ -131,7 +105,7 @@ pub(crate) fn check_record(record: &[u8]) -> Result<(), StateError> {
     check_supported(decode_record(Some(record))?)
 }
 
-/// Decodes the version record. A state of the first release has none.
+/// Decodes the version record. A state of version 1 has none.
 fn decode_record(record: Option<&[u8]>) -> Result<u32, StateError> {
     let Some(record) = record else { return Ok(VERSION_MIN) };
     let decode = || {

@@ -1,6 +1,5 @@
 //! Agents: hosts without a copy of the data, which serve their programs through the servers of a cluster.
 
-use crate::faults::first_release;
 use crate::support::agents::{
     EXIT_REMOVED, WEB, agents, register, servers, token_of, use_token_file, wait_addresses, wait_ready, wait_status,
 };
@@ -290,16 +289,4 @@ fn a_token_without_an_address_is_refused_at_once() {
         let why = konsulctl::run_failing(host, &format!("cluster join {without_address} --timeout 24h"));
         assert!(why.contains("no contact point is known"), "{why}");
     }
-}
-
-#[test]
-fn agent_tokens_cannot_be_created_before_the_upgrade_is_finalized() {
-    let cluster = first_release::prepared(0);
-    let server = &cluster.nodes[0];
-    server.start();
-    cluster.wait_healthy();
-    let why = konsulctl::run_failing(server, "cluster generate-token --role agent");
-    assert!(why.contains("upgrade finalize"), "{why}");
-    konsulctl::run_ok(server, "upgrade finalize");
-    assert!(token_of(server).starts_with("konsul-agent-v1."));
 }

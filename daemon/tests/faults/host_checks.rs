@@ -1,10 +1,8 @@
 //! A host judges its own services: it deregisters those that stay critical, and reports their health without a leader.
 
-use crate::faults::first_release;
-use crate::support::agents::{agents, join, register, token_of};
+use crate::support::agents::{agents, register};
 use crate::support::wait::{ensure, wait_with_extra};
 use crate::support::{Cluster, Node, konsulctl, own_address, send_as, wait_until};
-use konsul_state::{Proposal as _, UpgradeCluster, VERSION_OF_AGENTS};
 use serde_json::{Value, json};
 use std::fs;
 use std::thread::{scope, sleep};
@@ -39,25 +37,6 @@ fn wait_removed(server: &Node, names: &[&str], start: Instant) {
         assert!(count == 2 * names.len() || elapsed >= LIMIT, "one of {names:?} was removed after {elapsed:?}");
         ensure(count == 0, format!("{count} instances"))
     });
-}
-
-/// Returns a server and an agent of a cluster whose upgrade is not finalized.
-fn unfinalized_cluster() -> Cluster {
-    let cluster = first_release::prepared(1);
-    let server = &cluster.nodes[0];
-    server.start();
-    cluster.wait_healthy();
-    server.terminate();
-    let mut upgrade = Vec::new();
-    UpgradeCluster { target_version: VERSION_OF_AGENTS }.encode(&mut upgrade);
-    server.append_to_log(&upgrade);
-    server.start();
-    wait_until("the server has announced its address", || {
-        let member = cluster.wait_healthy().members.remove(0);
-        ensure(member.http == format!("http://{}", server.http), member.http)
-    });
-    join(&cluster.spare[0], &token_of(server));
-    cluster
 }
 
 fn registration_and_flapping(cluster: &Cluster) {
@@ -111,7 +90,6 @@ fn reboot() {
 fn a_host_deregisters_a_service_only_after_an_uninterrupted_failure() {
     scope(|threads| {
         threads.spawn(|| registration_and_flapping(&agents(1, 1)));
-        threads.spawn(|| registration_and_flapping(&unfinalized_cluster()));
         threads.spawn(outage);
         threads.spawn(reboot);
     });

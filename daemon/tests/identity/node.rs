@@ -18,7 +18,8 @@ use konsuld::leader::{self, LeaderConfig, LeaderDeps};
 use konsuld::metrics::Metrics;
 use konsuld::node::LocalCatalog;
 use konsuld::peer::{
-    Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
+    Greeting, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool,
+    Transport, serve,
 };
 use konsuld::raft::{
     AutopilotConfig, Consensus, ConsensusInputs, LocalFaults, RaftConfig, RequestingMember, SupportedVersions,
@@ -70,6 +71,10 @@ struct Handler {
 impl PeerHandler for Handler {
     fn local_identity(&self) -> LocalIdentity {
         self.local.clone()
+    }
+
+    fn greeting(&self) -> Greeting {
+        Greeting { lease: Some(Duration::from_secs(1)), ..Greeting::default() }
     }
 
     fn id_status(&self, node_id: u64) -> NodeIdStatus {

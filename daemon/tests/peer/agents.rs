@@ -4,23 +4,17 @@ use crate::peer::cluster_ca::{material, new_ca, transport};
 use crate::peer::fake::{CLUSTER, Server};
 use crate::peer::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
-use konsuld::tasks::TaskTracker;
-use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsCredentials, TlsVersion};
-use konsuld::upstream::{self, Upstream, channel_failure};
+use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
-use rustls::server::Acceptor;
-use rustls::{NamedGroup, ServerConfig};
+use rustls::NamedGroup;
 use sha2::{Digest as _, Sha256};
-use std::sync::Arc;
-use std::time::Duration;
 use std::{io, thread};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Handle};
+use tokio::net::TcpStream;
+use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::client::TlsStream;
 
 async fn connect(server: &Server, host: &AgentTls, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
@@ -101,48 +95,4 @@ async fn an_agent_trusts_only_its_pinned_ca() {
 #[test]
 fn an_unreadable_agent_key_is_an_error() {
     assert!(AgentTls::new("no key", "web7").is_err());
-}
-
-#[tokio::test]
-async fn an_agent_names_a_server_that_does_not_know_the_protocol_of_its_link() {
-    let ca = new_ca();
-    let TlsCredentials { chain, key, roots, .. } = material(&ca, 1, "alpha");
-    let config = |chain, protocols| {
-        let config = ServerConfig::builder_with_provider(konsuld::tls::crypto_provider());
-        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let mut config = config.with_single_cert(chain, key.clone_key()).unwrap();
-        config.alpn_protocols = protocols;
-        Arc::new(config)
-    };
-    let heartbeats = AgentProtocol::Http1.name();
-    let for_members = config(chain.clone(), Vec::new());
-    let for_agents = config([chain, roots].concat(), vec![heartbeats.to_vec()]);
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let server = listener.local_addr().unwrap().to_string();
-    let serve = async {
-        loop {
-            let stream = listener.accept().await.unwrap().0;
-            let Ok(start) = LazyConfigAcceptor::new(Acceptor::default(), stream).await else { continue };
-            // Like a server of 0.4.0, it takes a client with any other protocol for a member.
-            let is_agent = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == heartbeats));
-            drop(start.into_stream(Arc::clone(if is_agent { &for_agents } else { &for_members })).await);
-        }
-    };
-    let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
-    let upstream =
-        Upstream::new(host, ca.public_key_pin(), vec![server.clone()], TaskTracker::new(), Handle::current());
-    let find = async {
-        // On a busy machine, a handshake may time out instead.
-        loop {
-            let request = upstream::build_request(hyper::Method::GET, "/v1/kv/a", "").unwrap();
-            upstream.send_own_request(request).await.unwrap_err();
-            if let Some(outdated) = channel_failure::find_outdated_server(&upstream).await {
-                return outdated;
-            }
-        }
-    };
-    tokio::select! {
-        () = serve => {}
-        found = timeout(Duration::from_secs(60), find) => assert_eq!(found.as_ref(), Ok(&server)),
-    }
 }

@@ -87,6 +87,15 @@ async fn a_call_is_reported_as_not_sent_if_the_peer_sends_no_greeting() {
 }
 
 #[tokio::test]
+async fn a_peer_before_1_1_0_gets_no_request_and_is_named() {
+    let (_ca, server, pool) = pair().await;
+    *server.handler.lease.lock().unwrap() = None;
+    let error = pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap_err();
+    assert!(error.is_peer_too_old(), "{error:?}");
+    assert!(konsuld::telemetry::chain(&error).contains("alpha runs a Konsul before 1.1.0"), "{error:?}");
+}
+
+#[tokio::test]
 async fn a_request_longer_than_a_frame_is_not_sent() {
     let (_ca, server, pool) = pair().await;
     let request = Bytes::from(vec![0; konsuld::peer::FRAME_BYTES_MAX]);

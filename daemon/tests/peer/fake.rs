@@ -4,8 +4,8 @@ use crate::peer::certs::TestCa;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{
-    AgentConnection, Encryption, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler,
-    PeerIdentity, Pool, Transport, serve,
+    AgentConnection, Encryption, Greeting, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus,
+    PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -41,6 +42,8 @@ pub(crate) fn vote(term: u64) -> Vote {
 
 pub(crate) struct Handler {
     local: LocalIdentity,
+    /// The lease in its greeting.
+    pub(crate) lease: Mutex<Option<Duration>>,
     /// The node ids that the replicated state contains.
     pub(crate) known_nodes: Mutex<HashMap<u64, NodeIdStatus>>,
     /// The encryption of each call.
@@ -70,6 +73,10 @@ impl PeerHandler for Handler {
     fn local_identity(&self) -> LocalIdentity {
         self.handshakes.fetch_add(1, Ordering::SeqCst);
         self.local.clone()
+    }
+
+    fn greeting(&self) -> Greeting {
+        Greeting { lease: *self.lease.lock().unwrap(), ..Greeting::default() }
     }
 
     fn id_status(&self, node_id: u64) -> NodeIdStatus {
@@ -206,6 +213,7 @@ impl Server {
         let (accepted, agents) = mpsc::unbounded_channel();
         let handler = Arc::new(Handler {
             local: LocalIdentity { cluster_id, node_id: 1, name: "alpha".to_owned(), epoch: 3 },
+            lease: Mutex::new(Some(Duration::from_secs(1))),
             known_nodes: Mutex::default(),
             encryptions: Mutex::default(),
             blocked_addresses: Mutex::default(),

@@ -53,7 +53,7 @@ impl FailureRecord {
         let bytes = self.paths.iter().find_map(|path| fs::read(path).ok())?;
         match serde_json::from_slice(&bytes) {
             Ok(failure) => Some(failure),
-            // A holder of 1.0.0 leaves an empty file.
+            // The file marks the failure, even if a power cut has left it without content.
             Err(_) => Some(Failure { cause: "the last start has failed".to_owned(), count: 1, at_ms: 0 }),
         }
     }

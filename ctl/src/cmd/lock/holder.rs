@@ -146,7 +146,7 @@ impl HolderUnit {
 
     /// The emergency stop: stops the service, if a holder has ended without doing so.
     pub(super) async fn stop_abandoned_service(&self) {
-        // A holder of 1.0.0 leaves these files empty, and may have used up the time to stop.
+        // A holder that was killed while it wrote such a file has left no deadline, and may have used up the time to stop.
         for (file, default_time) in [(HELD_FILE, STOP_TIME), (STOPPING_FILE, Duration::ZERO)] {
             let Ok(text) = fs::read_to_string(self.directory.join(file)) else { continue };
             let deadline = Uptime::parse(&text).unwrap_or_else(|| Uptime::now() + default_time);

@@ -109,7 +109,7 @@ pub(super) async fn require_healthy(members: &[Member], nodes: &NodeQueryRunner)
         )));
     }
     let response = nodes.query_cluster(&["cluster", "compare"]).await?;
-    if !response.states_match_or_unsupported() {
+    if !response.is_success() {
         let text = format!(
             "the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md",
             response.one_line_text()

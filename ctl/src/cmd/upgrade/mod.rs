@@ -4,6 +4,7 @@ mod agents;
 mod checks;
 mod install_method;
 mod nodes;
+mod old_releases;
 mod plan;
 mod progress_file;
 mod run;
@@ -42,14 +43,15 @@ pub(crate) enum UpgradeCommand {
                       leader, after a transfer of leadership. It continues with the next node only if the upgraded one \
                       is ready, has caught up and holds the same state as the others. A node that is not healthy is \
                       rolled back, and no other node is changed. After an interruption, the same command \
-                      continues the upgrade. It lists the agents and their versions, but does not upgrade them.\n\n\
+                      continues the upgrade. It lists the agents and their versions, but does not upgrade them. It refuses \
+                      to begin while a server, an agent or a linked datacenter runs a Konsul before 1.1.0.\n\n\
                       The upgrade is not finalized: until `konsulctl upgrade finalize`, every node can return to the \
                       old version.\n\n\
                       Examples:\n  \
                       konsulctl upgrade run --dry-run --via n1.example.net --user admin --package \
-                      konsul_1.1.0-1_amd64.deb --old-package konsul_1.0.0-1_amd64.deb\n  \
-                      konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-1.1.0-1.x86_64.rpm' \
-                      --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-1.0.0-1.x86_64.rpm'\n\n\
+                      konsul_2.0.0-1_amd64.deb --old-package konsul_1.1.0-1_amd64.deb\n  \
+                      konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-2.0.0-1.x86_64.rpm' \
+                      --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-1.1.0-1.x86_64.rpm'\n\n\
                       Exit codes: 0 every server runs the new version, 1 failed before a node was changed, 2 wrong \
                       usage, 3 a precondition is not met: no node was changed, 6 a node was not healthy with the new \
                       version and runs the old one again, 7 that node is not healthy with the old version either: see \

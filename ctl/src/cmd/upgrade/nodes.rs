@@ -13,9 +13,6 @@ const CLUSTER_QUERY_TIMEOUT: &str = "30s";
 const NODE_QUERY_TIMEOUT: &str = "10s";
 /// This path refers to the inode of the running binary, because an upgrade may replace the file meanwhile.
 const OWN_BINARY: &str = "/proc/self/exe";
-/// Parts of the responses of binaries that are too old to compare states.
-const COMPARE_UNSUPPORTED_TEXTS: [&str; 2] =
-    ["states can be compared from version", " 404 Not Found to POST /v1/cluster/compare"];
 
 /// A node and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,12 +65,6 @@ impl QueryOutput {
     /// Returns the parsed output of a query with --json, or `None` if the query failed or printed something else.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Option<T> {
         if self.is_success() { serde_json::from_slice(&self.0.stdout).ok() } else { None }
-    }
-
-    /// Returns whether the states are the same, or a binary is too old to compare them.
-    pub(super) fn states_match_or_unsupported(&self) -> bool {
-        let text = self.one_line_text();
-        self.is_success() || COMPARE_UNSUPPORTED_TEXTS.iter().any(|words| text.contains(words))
     }
 }
 

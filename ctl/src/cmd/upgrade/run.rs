@@ -5,6 +5,7 @@ use super::{
     checks,
     install_method::{InstallArgs, InstallMethod, TargetBinary},
     nodes::{Node, NodeQueryRunner},
+    old_releases,
     plan::{NodeUpgrade, upgrade_order},
     progress_file::{self, ProgressFile},
     ssh_runner::{SshLoginArgs, SshRunner},
@@ -139,6 +140,7 @@ impl<'a> RollingUpgrade<'a> {
         let all: Vec<&Node> = ordered_nodes.iter().map(|turn| &turn.node).collect();
         checks::require_reachable(&all, &install_method, &query_runner).await?;
         checks::require_healthy(&members, &query_runner).await?;
+        old_releases::require_none(&query_runner, context).await?;
         checks::require_recent_backup(run.backup_age, &query_runner).await?;
         Ok(Self { install_method, query_runner, progress, ordered_nodes, health_timeout: run.gate, context })
     }
@@ -301,7 +303,7 @@ impl<'a> RollingUpgrade<'a> {
         }
         let response = self.query_runner.query(node, &["cluster", "compare"]).await?;
         anyhow::ensure!(
-            response.states_match_or_unsupported(),
+            response.is_success(),
             "its state differs from that of the other nodes: {}",
             response.one_line_text()
         );

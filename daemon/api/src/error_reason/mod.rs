@@ -66,11 +66,15 @@ impl ErrorReason {
         }
     }
 
-    /// Returns the reason of an error response. The message counts only if there is no header. A value that only a newer version knows is
-    /// no reason.
+    /// Parses the value of the header. A value that only a newer version knows is no reason.
+    pub fn from_header(value: &str) -> Option<ErrorReason> {
+        Self::ALL.into_iter().find(|reason| reason.as_str() == value)
+    }
+
+    /// Returns the reason of an error response of Konsul or Consul. The message counts only if there is no header.
     pub fn of_response(status: u16, header: Option<&str>, message: &str) -> Option<ErrorReason> {
         match header {
-            Some(value) => Self::ALL.into_iter().find(|reason| reason.as_str() == value),
+            Some(value) => ErrorReason::from_header(value),
             None => from_message::reason(status, message),
         }
     }

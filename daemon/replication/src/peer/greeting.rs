@@ -1,7 +1,7 @@
 //! Extensible fields at the end of `Hello` and `Welcome`, which nodes exchange in the handshake in addition to their identity.
 //!
-//! Each field is a tag, a length and that many bytes. A binary skips fields that it does not know, and earlier binaries
-//! read none of them. A field can therefore be added at any time: a new tag and a new member of [`Greeting`] are enough.
+//! Each field is a tag, a length and that many bytes. A binary skips fields that it does not know, so a field can be added at any time:
+//! a new tag and a new member of [`Greeting`] are enough.
 //! A missing field means that the other program does not know it, or has no value for it.
 
 use super::disk_state::DiskState;

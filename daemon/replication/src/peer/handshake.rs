@@ -24,6 +24,7 @@ use crate::tls::{CertIdentity, MemberId};
 use arc_swap::ArcSwap;
 use konsul_api::epoch::are_conflicting;
 use konsul_api::sync::lock;
+use konsul_api::upgrade::TOO_OLD_TEXT;
 use konsul_state::{DecodeError, Writer};
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -130,6 +131,8 @@ pub enum ConnectError {
         #[source]
         source: HandshakeError,
     },
+    #[error("{name} {TOO_OLD_TEXT}")]
+    PeerTooOld { name: String },
     #[error("no handshake with {address} within {} ms", HANDSHAKE_TIMEOUT.as_millis())]
     HandshakeTimedOut { address: SocketAddr },
     #[error(
@@ -202,8 +205,7 @@ pub(super) struct Dialer {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConnectionFacts {
     pub(super) encryption: Encryption,
-    /// `None`: the node runs 1.0.0 or earlier.
-    pub(super) lease: Option<Duration>,
+    pub(super) lease: Duration,
 }
 
 impl HandshakeError {
@@ -235,14 +237,8 @@ impl Dialer {
         {
             self.outdated_epoch_reason.send_replace(Some(why.to_owned()));
         }
-        match &dialed {
-            Ok((wire, peer)) => {
-                let facts = ConnectionFacts { encryption: wire.encryption, lease: peer.greeting.lease };
-                lock(&self.newest_connections).insert(peer.node_id, facts);
-            }
-            Err(_) => {
-                self.metrics.connect_failures.get_or_create(&PurposeLabel { purpose: purpose.as_str() }).inc();
-            }
+        if dialed.is_err() {
+            self.metrics.connect_failures.get_or_create(&PurposeLabel { purpose: purpose.as_str() }).inc();
         }
         dialed
     }
@@ -292,7 +288,10 @@ impl Dialer {
                 local.cluster_id.is_none_or(|own| own == peer.cluster_id),
                 "a member sends requests only to its own cluster"
             );
+            // Every supported release greets with its lease.
+            let Some(lease) = peer.greeting.lease else { return Err(ConnectError::PeerTooOld { name: peer.name }) };
             self.check_disk_rollback(&peer, seen_disk_state, purpose)?;
+            lock(&self.newest_connections).insert(peer.node_id, ConnectionFacts { encryption: wire.encryption, lease });
             Ok((wire, peer))
         };
         timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?

@@ -63,10 +63,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Returns the identity of this node. Called once for each connection.
     fn local_identity(&self) -> LocalIdentity;
 
-    /// Returns the fields that this node sends on each connection that it accepts.
-    fn greeting(&self) -> Greeting {
-        Greeting::default()
-    }
+    /// Returns the fields that this node sends on each connection that it accepts. Other nodes refuse a greeting without a lease.
+    fn greeting(&self) -> Greeting;
 
     /// Returns the disk states that this node remembers of the others; `None` before it is a member.
     fn disk_states(&self) -> Option<&DiskStateTracker> {

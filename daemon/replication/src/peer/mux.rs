@@ -54,6 +54,14 @@ pub enum CallError {
     },
 }
 
+impl CallError {
+    /// Returns whether the peer has answered, and runs a release to which this one does not talk.
+    pub fn is_peer_too_old(&self) -> bool {
+        let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = self else { return false };
+        matches!(**cause, ConnectError::PeerTooOld { .. })
+    }
+}
+
 /// The reason why a request was not sent.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NotSentReason {

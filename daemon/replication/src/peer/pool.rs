@@ -163,7 +163,7 @@ impl Pool {
     /// Returns the shortest lease that one of these nodes has reported. A node reports it before it acknowledges anything.
     pub fn shortest_lease(&self, node_ids: impl Iterator<Item = u64>) -> Option<Duration> {
         let connections = lock(&self.shared.dialer.newest_connections);
-        node_ids.filter_map(|id| connections.get(&id)?.lease).min()
+        node_ids.filter_map(|id| Some(connections.get(&id)?.lease)).min()
     }
 
     /// Sends a request to a member over the connection that all such requests share.

@@ -26,7 +26,7 @@ pub trait MemberRequestHandler: Send + Sync {
 pub enum MemberCallError {
     #[error("ask {name}: {why}")]
     NoResponse { name: String, why: String },
-    #[error("{name} does not support the request: {why}; it may run an older version")]
+    #[error("{name} does not support the request: {why}; see `konsulctl upgrade status`")]
     UnsupportedRequest { name: String, why: String },
 }
 

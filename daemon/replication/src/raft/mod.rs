@@ -56,8 +56,11 @@ pub use replica::{LeaderContact, LocalFaults, MemberStatus, Peer, Role, Status, 
 pub use server::PeerServer;
 pub use sessions::SessionRenewer;
 pub use snapshot::SnapshotInfo;
-pub use upgrade::{BinaryInfo, MemberBinary, UpgradeError, UpgradeState, finalize_upgrade, upgrade_state};
-pub use version_range::{ReportedClusterVersion, SupportedVersions};
+pub use upgrade::{
+    BinaryInfo, MemberBinary, UpgradeError, UpgradeState, finalize_upgrade, has_served_version, until_served_version,
+    upgrade_state,
+};
+pub use version_range::SupportedVersions;
 
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;

@@ -6,7 +6,7 @@ use super::comparison::StateComparer;
 use super::disks::DiskRollbackMonitor;
 use super::handlers;
 use super::member_requests::{MemberRequestHandler, RequestingMember};
-use super::membership::{Membership, begin_transfer, fetch_report_for_peer, own_restore_space};
+use super::membership::{Membership, begin_transfer, fetch_report_for_peer};
 use super::messages::{
     EncodedAutopilotReport, IsFenced, LastVote, MemberServiceResponse, PeerRefusal, PeerResponse, RemainingTtls,
     Request, SessionRenewed,
@@ -181,7 +181,6 @@ impl PeerServer {
             Ok(Request::MemberReport) => self.state_comparer.own_report().encode(),
             Ok(Request::RelayMemberReport { id }) => fetch_report_for_peer(&self.replica, id).await.encode(),
             Ok(Request::ProbeMember { id }) => probe_for_peer(&self.replica, id).await.encode(),
-            Ok(Request::RestoreSpace) => own_restore_space(&self.replica).encode(),
             Ok(Request::MajorityDigest { majority }) => {
                 IsFenced(self.state_comparer.apply_majority_digest(&majority).await).encode()
             }

@@ -1,10 +1,21 @@
-//! Raises the cluster version on request, when every member runs a binary that supports the next one.
+//! Raises the cluster version: by itself to the oldest one that this binary serves, and further on request, when every member runs a binary
+//! that supports the next one.
 
 use super::Consensus;
+use super::consistency::Consistency;
+use super::messages::{MemberReport, Request};
 use super::proposer::ProposeError;
-use super::replica::Peer;
+use super::replica::{CallFailed, Peer};
+use crate::telemetry::chain;
 use futures_util::future::join_all;
-use konsul_state::{StateError, UpgradeCluster};
+use konsul_api::number::majority;
+use konsul_state::{StateError, UpgradeCluster, VERSION_SERVED_MIN};
+use std::time::Duration;
+
+/// Time limit for a member to report its binary before the cluster raises itself.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between two attempts of a cluster to raise itself.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The binary of a member, or why it is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,6 +121,68 @@ pub async fn finalize_upgrade(consensus: &Consensus) -> Result<(u32, u32), Upgra
     consensus.propose(&UpgradeCluster { target_version: to }).await.map_err(UpgradeError::Propose)?;
     tracing::info!(from, to, "the cluster version was raised");
     Ok((from, to))
+}
+
+/// Returns whether this node has applied a cluster version at which it serves clients.
+pub fn has_served_version(consensus: &Consensus) -> bool {
+    consensus.state().cluster_clock().cluster_version() >= VERSION_SERVED_MIN
+}
+
+/// Returns when this node has applied a cluster version that it serves. If the cluster has an older one, this raises it. `report` gets the
+/// reason for each further wait.
+///
+/// The raise is a log entry, because members that stopped at different indexes have to apply the same entries by the same rules.
+pub async fn until_served_version(consensus: &Consensus, report: impl Fn(String)) {
+    let mut last_reason = String::new();
+    while !has_served_version(consensus) {
+        if let Err(why) = try_raise_to_served_version(consensus).await {
+            if why != last_reason {
+                tracing::warn!(reason = why, "the cluster cannot be raised to version {VERSION_SERVED_MIN} yet");
+            }
+            report(format!("it serves no clients until the cluster has version {VERSION_SERVED_MIN}: {why}"));
+            last_reason = why;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Unlike [`finalize_upgrade`], this does not wait for silent members, because they may be lost for good.
+async fn try_raise_to_served_version(consensus: &Consensus) -> Result<(), String> {
+    let replica = &consensus.inner.replica;
+    let members = consensus.status().members;
+    let responses = join_all(members.iter().map(|member| async {
+        if member.peer.id == replica.identity.node_id {
+            return Ok(());
+        }
+        replica.call::<MemberReport>(&member.peer, &Request::MemberReport, REPORT_TIMEOUT).await.map(drop)
+    }));
+    let mut too_old = Vec::new();
+    let mut answering_voters = 0;
+    for (member, response) in members.iter().zip(responses.await) {
+        match response {
+            Ok(()) => answering_voters += usize::from(member.is_voter),
+            Err(CallFailed::Transport(error)) if error.is_peer_too_old() => {
+                too_old.push(member.peer.info.name.as_str())
+            }
+            Err(_) => {}
+        }
+    }
+    if !too_old.is_empty() {
+        return Err(format!("install Konsul 1.1.0 or later on {}", too_old.join(", ")));
+    }
+    if answering_voters < majority(members.iter().filter(|member| member.is_voter).count()) {
+        return Err("too few servers answer; start the others".to_owned());
+    }
+    // This node may only be behind.
+    consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
+    if has_served_version(consensus) {
+        return Ok(());
+    }
+    let raise = UpgradeCluster { target_version: VERSION_SERVED_MIN };
+    if consensus.propose(&raise).await.map_err(|error| chain(&error))?.outcome {
+        tracing::info!(to = VERSION_SERVED_MIN, "the cluster version was raised");
+    }
+    Ok(())
 }
 
 #[cfg(test)]

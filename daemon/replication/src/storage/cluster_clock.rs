@@ -5,7 +5,7 @@
 
 use crate::clock::{Clock, Timestamp};
 use konsul_api::sync::lock;
-use konsul_state::{CommandTimes, StateError, VERSION_OF_SESSIONS, View, prepend_times};
+use konsul_state::{CommandTimes, StateError, View, prepend_times};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -21,7 +21,6 @@ struct LastApplied {
     time: ClusterTime,
     /// The date of the newest applied entry, in milliseconds since 1970; 0: it has none.
     wall_ms: u64,
-    /// The log holds times only if every member supports them.
     cluster_version: u32,
 }
 
@@ -73,10 +72,9 @@ impl ClusterClock {
         CommandTimes { wall_ms: self.clock.wall().as_millis(), cluster_ms }
     }
 
-    /// Returns the log entry for a command that is accepted now, or `None` if not all members support times. Then the command itself is the
-    /// log entry.
-    pub fn stamped_entry(&self, command: &[u8]) -> Option<Vec<u8>> {
-        (self.cluster_version() >= VERSION_OF_SESSIONS).then(|| prepend_times(self.now(), command))
+    /// Returns the log entry for a command that is accepted now.
+    pub fn stamped_entry(&self, command: &[u8]) -> Vec<u8> {
+        prepend_times(self.now(), command)
     }
 
     fn last_applied(&self) -> std::sync::MutexGuard<'_, LastApplied> {
@@ -110,13 +108,5 @@ mod tests {
         assert!((50_000..60_000).contains(&clock.now().cluster_ms));
         clock.advance_to(CommandTimes { wall_ms: 2, cluster_ms: 7 });
         assert!(clock.now().cluster_ms >= 50_000);
-    }
-
-    #[test]
-    fn entries_carry_timestamps_only_if_every_member_supports_them() {
-        let clock = ClusterClock::start();
-        assert_eq!(clock.stamped_entry(b"command"), None);
-        clock.last_applied().cluster_version = VERSION_OF_SESSIONS;
-        assert!(clock.stamped_entry(b"command").is_some_and(|entry| entry.ends_with(b"command")));
     }
 }

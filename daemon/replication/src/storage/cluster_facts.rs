@@ -2,14 +2,12 @@
 
 use super::cluster_clock::ClusterClock;
 use konsul_api::sync::lock;
-use konsul_state::{AclMode, Index, StateError, VERSION_OF_SESSIONS, View};
+use konsul_state::{AclMode, Index, StateError, View};
 use std::sync::Mutex;
 
 /// Whether clients need permissions, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AclEnforcement {
-    /// The cluster version has no access control.
-    Unsupported,
     /// Access control is off. `revocation_index` is the index of the newest change that revoked permissions. If access control was enabled
     /// since, the state machine refuses a change that carries this index.
     Off { revocation_index: Index },
@@ -33,8 +31,6 @@ impl ClusterFactsCache {
     pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
         let enforcement = if view.applied_index()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
             AclEnforcement::On
-        } else if view.cluster_version()? < VERSION_OF_SESSIONS {
-            AclEnforcement::Unsupported
         } else {
             AclEnforcement::Off { revocation_index: view.revocation_index()? }
         };

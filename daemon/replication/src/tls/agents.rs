@@ -25,7 +25,6 @@ use tokio_rustls::client::TlsStream;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentProtocol {
     Http1,
-    /// Since 0.5.0.
     Http2,
 }
 

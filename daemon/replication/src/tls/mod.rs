@@ -527,7 +527,7 @@ async fn connect_with_alpn(
     // A node that does not confirm the protocol has taken this client for a member without a certificate.
     if stream.get_ref().1.alpn_protocol() != Some(protocol) {
         let protocol = String::from_utf8_lossy(protocol);
-        let text = format!("the node does not support {protocol}; does it run an older version?");
+        let text = format!("the node does not support {protocol}");
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     Ok(stream)

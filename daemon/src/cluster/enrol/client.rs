@@ -191,10 +191,10 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
         }
         EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
         EnrolResponse::Joined { .. } => Err(JoinCallError::BadGrant { address, what: "the response to an invitation" }),
-        EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !is_proven => {
+        EnrolResponse::Granted(_) | EnrolResponse::NotMember if !is_proven => {
             Err(JoinCallError::TokenNotProven { address })
         }
-        EnrolResponse::NotMember { .. } => Ok(JoinOutcome::NotMember),
+        EnrolResponse::NotMember => Ok(JoinOutcome::NotMember),
         EnrolResponse::Granted(granted) if matches!(granted.role, JoinRole::Agent | JoinRole::Datacenter) => {
             let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
             Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })

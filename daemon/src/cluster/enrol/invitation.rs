@@ -31,7 +31,7 @@ pub async fn invite(
     Ok(match response {
         EnrolResponse::Joined { node_id } => Ok(node_id),
         EnrolResponse::Refused { code, why } if code != RefusalCode::Malformed => Err(format!("it responds: {why}")),
-        _ => Err("it is in a cluster already, or runs an older version".to_owned()),
+        _ => Err("it is in a cluster already".to_owned()),
     })
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{PROOF_BYTES, ProofBinding, SignerRole, verify_proof};
-use crate::raft::{ReportedClusterVersion, SupportedVersions};
+use crate::raft::SupportedVersions;
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
     variants,
@@ -55,7 +55,7 @@ pub struct EnrolRequest {
     pub rpc_address: String,
     /// URL of its HTTP API.
     pub http_url: String,
-    /// Whether it asks a node of 1.0.0 or earlier for the promise not to form a cluster itself.
+    /// Always false, and not read. It keeps its place in the format.
     pub wants_to_form_cluster: bool,
     /// The certificate signing request (DER).
     pub csr: Vec<u8>,
@@ -123,7 +123,7 @@ pub struct JoinGrant {
     pub certificates: SignedChain,
     /// Addresses of the members, `host:port`.
     pub member_addresses: Vec<String>,
-    pub cluster_version: ReportedClusterVersion,
+    pub cluster_version: u32,
     pub datacenter: ReportedDatacenter,
     /// Sent only after a datacenter.
     pub last_retained_entry: ReportedRetainedEntry,
@@ -134,35 +134,14 @@ pub struct JoinGrant {
 pub enum EnrolResponse {
     /// The node is a member, or the host is served by the cluster.
     Granted(JoinGrant),
-    /// The node runs 1.0.0 or earlier, and is in no cluster itself. `allows_founding`: it lets the client form one.
-    NotMember { allows_founding: bool, process_id: ReportedProcessId },
+    /// The node is in no cluster, and too old to form one with this node. No supported release sends this.
+    NotMember,
     /// The node is a member, but not the leader. `leader_address` is the leader's address; empty: it is unknown.
     NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },
     /// The node has accepted an invitation, and is a member with this id.
     Joined { node_id: u64 },
-}
-
-/// The random id of the process that responds; `None`: it is of an earlier version, which encodes nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReportedProcessId(pub Option<[u8; 16]>);
-
-impl Encode for ReportedProcessId {
-    fn put(&self, to: &mut Writer) {
-        if let Some(id) = &self.0 {
-            id.put(to);
-        }
-    }
-}
-
-impl Decode<'_> for ReportedProcessId {
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedProcessId, DecodeError> {
-        if from.rest().is_empty() {
-            return Ok(ReportedProcessId(None));
-        }
-        Ok(ReportedProcessId(Some(from.array(name)?)))
-    }
 }
 
 /// The reason why a node is not admitted, as a code for programs. The text beside it is for operators.
@@ -248,7 +227,7 @@ impl Decode<'_> for RefusalCode {
 
 variants!(EnrolResponse {
     1 => Granted(granted),
-    2 => NotMember { allows_founding, process_id },
+    2 => NotMember,
     3 => NotLeader { leader_address },
     4 => Refused { code, why },
     5 => Joined { node_id },
@@ -313,7 +292,7 @@ mod tests {
                 cross_certs: vec![certificate(4)],
             },
             member_addresses: vec!["h:1".to_owned()],
-            cluster_version: ReportedClusterVersion(3),
+            cluster_version: 3,
             datacenter: ReportedDatacenter(None),
             last_retained_entry: ReportedRetainedEntry(None),
         };
@@ -321,13 +300,11 @@ mod tests {
             (1..=13).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
             EnrolResponse::Granted(granted),
-            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(None) },
+            EnrolResponse::NotMember,
             EnrolResponse::NotLeader { leader_address: String::new() },
             EnrolResponse::NotLeader { leader_address: "h:1".to_owned() },
         ];
-        let identified =
-            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(Some([6; 16])) };
-        others.into_iter().chain(codes).chain([EnrolResponse::Joined { node_id: 4 }, identified]).collect()
+        others.into_iter().chain(codes).chain([EnrolResponse::Joined { node_id: 4 }]).collect()
     }
 
     #[test]
@@ -346,11 +323,6 @@ mod tests {
     #[test]
     fn the_bytes_of_version_1_do_not_change() {
         let body = b"abcdefgh\x02n4\x03h:1\x0ahttp://h:2\x01\x03\x01\x02\x03";
-        assert_eq!(
-            EnrolRequest::decode(body),
-            Ok(EnrolRequest { versions: SupportedVersions::FIRST_RELEASE, ..request() })
-        );
-        // Later fields follow these bytes.
         assert_eq!(request().encode(), [body.as_slice(), &[1, 2]].concat());
         let length = u8::try_from(body.len()).unwrap();
         let envelope = [&[1, length], body.as_slice(), &[1], &[5; PROOF_BYTES]].concat();
@@ -358,19 +330,13 @@ mod tests {
         let granted =
             [&[1], [7; 16].as_slice(), &[3, 9, 2, 1, 2, 1, 1, 2, 2, 2, 2, 2, 3, 3, 1, 2, 4, 4, 1, 3], b"h:1"].concat();
         assert_eq!(responses()[0].encode(), [granted.as_slice(), &[3]].concat());
-        let EnrolResponse::Granted(reported) = EnrolResponse::decode(&granted).unwrap() else { panic!("not granted") };
-        assert_eq!(
-            reported.cluster_version,
-            ReportedClusterVersion(konsul_state::VERSION_MIN),
-            "an older program does not send it"
-        );
-        assert_eq!(responses()[1].encode(), [2, 1]);
+        assert_eq!(EnrolResponse::decode(&[2, 1]), Ok(EnrolResponse::NotMember));
         assert_eq!(responses()[3].encode(), b"\x03\x03h:1");
         assert_eq!(responses()[4].encode(), b"\x04\x01\x02no");
     }
 
     #[test]
-    fn the_datacenter_is_encoded_after_the_fields_that_older_versions_read() {
+    fn the_datacenter_is_encoded_after_the_versions() {
         let datacenter = ReportedDatacenter(Some("eu1".to_owned()));
         let named = EnrolRequest { datacenter: datacenter.clone(), ..request() };
         assert_eq!(named.encode(), [request().encode().as_slice(), b"\x03eu1"].concat());

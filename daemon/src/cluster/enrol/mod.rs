@@ -15,8 +15,7 @@ pub use client::{
 };
 pub use invitation::{invite, respond_to_invitation};
 pub use message::{
-    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, ReportedProcessId,
-    TokenProofEnvelope,
+    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
 };
 pub use server::{Enroller, EnrollerDeps, ReceivedRequest};
 pub use static_peer_message::{JoinRequest, JoinResponse};

@@ -19,7 +19,7 @@ use crate::cluster::origin;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
 use crate::peer::Joiner;
-use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
+use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use crate::tls::{JoinerCertificate, is_node_name};
@@ -275,7 +275,6 @@ impl Enroller {
         let cluster_id = consensus.identity().cluster_id;
         let epoch = self.deps.epoch;
         let cluster_version = consensus.cluster_version().map_err(temporary_failure)?;
-        let cluster_version = ReportedClusterVersion(cluster_version);
         let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
         let last_retained_entry =
             consensus.state().view().and_then(|view| ReportedRetainedEntry::read_for_epoch(&view, epoch));

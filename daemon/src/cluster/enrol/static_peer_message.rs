@@ -1,7 +1,7 @@
 //! The request of a static peer that wants to become a member without a token, and the response.
 
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::raft::{ReportedClusterVersion, SupportedVersions};
+use crate::raft::SupportedVersions;
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
 const WIRE_VERSION: u8 = 1;
@@ -31,7 +31,7 @@ pub enum JoinResponse {
         /// How often the cluster was recovered by force.
         epoch: u32,
         node_id: u64,
-        cluster_version: ReportedClusterVersion,
+        cluster_version: u32,
         datacenter: ReportedDatacenter,
     },
     /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
@@ -99,15 +99,12 @@ mod tests {
             datacenter: sample_datacenter(),
         };
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
-        // Earlier programs do not send the versions that they support.
-        let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
-        assert_eq!((old.http_url.as_str(), old.versions), ("http://h:2", SupportedVersions::FIRST_RELEASE));
         for response in [
             JoinResponse::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ReportedClusterVersion(3),
+                cluster_version: 3,
                 datacenter: sample_datacenter(),
             },
             JoinResponse::NotMember { allows_founding: true },
@@ -137,7 +134,7 @@ mod tests {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ReportedClusterVersion(3),
+                cluster_version: 3,
                 datacenter: sample_datacenter(),
             },
             JoinResponse::NotLeader { leader_address: "h:1".into() },

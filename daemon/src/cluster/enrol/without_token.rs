@@ -11,7 +11,7 @@ use crate::audit::JoinRefusalReason;
 use crate::cluster::ca::CA_RECORD_KEY;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::peer::{Encryption, PeerIdentity};
-use crate::raft::{AdmitError, Consensus, ReportedClusterVersion};
+use crate::raft::{AdmitError, Consensus};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_state::JoinRole;
@@ -100,7 +100,7 @@ impl Enroller {
                 cluster_id: identity.cluster_id,
                 epoch: identity.epoch,
                 node_id,
-                cluster_version: ReportedClusterVersion(version),
+                cluster_version: version,
                 datacenter: ReportedDatacenter(Some(self.deps.datacenter.clone())),
             },
             Err(error) => JoinResponse::Refused { why: chain(&error) },

@@ -87,7 +87,6 @@ async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationTok
         store: RefCell::new(AnswerStore::new(TransportLimits::udp(&config), config.max_stale)),
         settings_parameters: settings_parameters(&config.overrides, config.records.addresses_max),
         zone: Zone::new(&config.domains, &config.datacenter),
-        addresses_max: config.records.addresses_max.unwrap_or(0),
         resubscribe: Notify::new(),
     });
     let mut tasks = JoinSet::new();
@@ -175,8 +174,6 @@ struct Forwarder {
     settings_parameters: String,
     /// The names as far as this host knows them. Its server may have other domains.
     zone: Option<Zone>,
-    /// `dns.addresses_max` of this host, for servers that do not know the key.
-    addresses_max: usize,
     /// Signals that the answers to more questions should be requested.
     resubscribe: Notify,
 }
@@ -347,14 +344,14 @@ impl Forwarder {
                 let mut store = self.store.borrow_mut();
                 if !has_limits {
                     has_limits = true;
-                    store.set_udp_limits(read_udp_limits(&frame, self.addresses_max)?);
+                    store.set_udp_limits(read_udp_limits(&frame)?);
                     continue;
                 }
                 let AnswerFrame { question_number, reply, source } = read_answer(&frame)?;
                 let upstream_status = self.status_for_anonymous_acl();
                 if let Some(question) = questions.get(question_number) {
-                    store.store_answer(question, reply, source, &upstream_status);
-                } else if let Some(source) = source {
+                    store.store_answer(question, reply, Some(source), &upstream_status);
+                } else {
                     store.confirm_up_to_date(source, &upstream_status);
                 }
             }

@@ -9,10 +9,7 @@ use super::shared_answers::{Answer, AnswerContent, SharedAnswers};
 use crate::acl::AclResolver;
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::forwarding::links::LinkForwarder;
-use crate::dns::forwarding::subscription::{
-    FRAMED_REPLY_TYPE, ServerFreshness, put_answer, put_udp_limits, with_frame, with_freshness,
-};
-use crate::dns::records::Reply;
+use crate::dns::forwarding::subscription::{ServerFreshness, put_answer, put_udp_limits, with_frame};
 use crate::dns::resolver::{Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
 use crate::dns::spawn_runtime_thread;
 use crate::link::Links;
@@ -61,41 +58,15 @@ pub struct DnsForAgents(mpsc::Sender<(RequestingAgent, Job)>);
 /// An agent.
 pub struct RequestingAgent {
     pub name: String,
-    /// The keys that its configuration sets; `None`: its version does not send them, and cannot read the source of an answer.
-    pub overrides: Option<DnsOverrides>,
-    /// Whether its version knows `dns.addresses_max`.
-    pub supports_addresses_max: bool,
-    /// That key, if its configuration sets it.
+    /// The keys that its configuration sets.
+    pub overrides: DnsOverrides,
+    /// `dns.addresses_max`, if its configuration sets it.
     pub addresses_max: Option<usize>,
-    /// Whether its version can read the weights of addresses.
-    pub supports_weights: bool,
-}
-
-impl RequestingAgent {
-    fn can_read_source(&self) -> bool {
-        self.overrides.is_some()
-    }
-
-    /// Returns a reply in the newest format that this host can read.
-    fn response_body(&self, source: ServerFreshness, all_addresses: Option<&Reply>, message: Vec<u8>) -> ReplyBody {
-        if self.supports_weights {
-            ReplyBody { content_type: FRAMED_REPLY_TYPE, bytes: with_frame(source, all_addresses, &message) }
-        } else if self.can_read_source() {
-            ReplyBody { content_type: "application/octet-stream", bytes: with_freshness(source, &message) }
-        } else {
-            ReplyBody { content_type: "application/dns-message", bytes: message }
-        }
-    }
-}
-
-pub struct ReplyBody {
-    pub content_type: &'static str,
-    pub bytes: Vec<u8>,
 }
 
 /// The response to a forwarded query.
 pub struct ForwardedResponse {
-    pub body: ReplyBody,
+    pub body: Vec<u8>,
     /// Set if the reply is that of another datacenter, or if the link to it is down.
     pub link_grant: Option<LinkGrant>,
     /// Whether the instances of a prepared query are all being drained.
@@ -208,7 +179,7 @@ impl Worker {
     }
 
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
-        let settings = (host.overrides.clone().unwrap_or_default(), host.addresses_max);
+        let settings = (host.overrides.clone(), host.addresses_max);
         match job {
             Job::Resolve { origin, query, protocol, mut reply_sender } => {
                 let resolver = match origin {
@@ -227,7 +198,7 @@ impl Worker {
             Job::Subscribe { questions, frame_sender, stop } => {
                 let resolver = self.resolver(settings);
                 let subscription =
-                    Subscription { worker: &self, resolver: &resolver.local, host: &host, frame_sender: &frame_sender };
+                    Subscription { worker: &self, resolver: &resolver.local, frame_sender: &frame_sender };
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = frame_sender.closed() => {}
@@ -272,7 +243,7 @@ impl Worker {
         let Some(resolved) = self.host_turns.run(&host.name, resolve).await? else { return Ok(None) };
         match resolved {
             Resolved::Message { message, all_addresses, state_index, has_only_drained } => {
-                let body = host.response_body(self.source(resolver, state_index), all_addresses.as_deref(), message);
+                let body = with_frame(self.source(resolver, state_index), all_addresses.as_deref(), &message);
                 Ok(Some(ForwardedResponse { body, link_grant: None, has_only_drained }))
             }
             Resolved::Deferred(deferred) => {
@@ -285,7 +256,7 @@ impl Worker {
                     source.has_leader = false;
                     source.since_leader_ms = millis(age);
                 }
-                let body = host.response_body(source, reply.all_addresses.as_ref(), reply.message);
+                let body = with_frame(source, reply.all_addresses.as_ref(), &reply.message);
                 Ok(Some(ForwardedResponse { body, link_grant: reply.grant, has_only_drained: false }))
             }
         }
@@ -326,7 +297,6 @@ impl Worker {
 struct Subscription<'s> {
     worker: &'s Worker,
     resolver: &'s Resolver,
-    host: &'s RequestingAgent,
     frame_sender: &'s FrameSender,
 }
 
@@ -405,7 +375,7 @@ impl Subscription<'_> {
             followed.push(SubscribedQuestion { question, last_change, delivery: AnswerDelivery::Unsent });
         }
         let mut frames = Vec::new();
-        put_udp_limits(&mut frames, &self.resolver.config, self.host.supports_addresses_max);
+        put_udp_limits(&mut frames, &self.resolver.config);
         self.send(frames).await;
         let mut subscription_bytes = 0;
         let mut confirm_at = None;
@@ -419,10 +389,8 @@ impl Subscription<'_> {
             if Instant::now() >= *due {
                 *due = Instant::now() + CONFIRM_INTERVAL;
                 let mut frames = Vec::new();
-                if let Some(source) = self.source(published) {
-                    // A number beyond the questions marks the frame as a confirmation.
-                    put_answer(&mut frames, followed.len(), None, Some(source), &[]);
-                }
+                // A number beyond the questions marks the frame as a confirmation.
+                put_answer(&mut frames, followed.len(), None, self.source(published), &[]);
                 self.send(frames).await;
             }
             tokio::select! {
@@ -432,8 +400,8 @@ impl Subscription<'_> {
         }
     }
 
-    fn source(&self, state: Index) -> Option<ServerFreshness> {
-        if self.host.can_read_source() { Some(self.worker.source(self.resolver, state)) } else { None }
+    fn source(&self, state: Index) -> ServerFreshness {
+        self.worker.source(self.resolver, state)
     }
 
     async fn send(&self, frames: Vec<u8>) {
@@ -485,7 +453,6 @@ impl Subscription<'_> {
                 if let AnswerContent::Encoded { reply, weights, .. } = &answer.content
                     && let AnswerDelivery::Sent { .. } = followed.delivery
                 {
-                    let weights = if self.host.supports_weights { &weights[..] } else { &[] };
                     put_answer(&mut frames, number, Some(reply), source, weights);
                 } else {
                     put_answer(&mut frames, number, None, source, &[]);

@@ -59,7 +59,7 @@ pub(in crate::dns) struct Answer {
 pub(in crate::dns) enum AnswerContent {
     Encoded {
         reply: Bytes,
-        /// Apart from the reply, because older hosts cannot read them.
+        /// Apart from the reply, because a frame has them after its source.
         weights: Rc<[u16]>,
         hash: u64,
     },

@@ -1,7 +1,7 @@
 //! One query, and the reply of a server.
 
 use super::answer_store::UpstreamReply;
-use super::subscription::{FRAMED_REPLY_TYPE, split_frame, split_freshness};
+use super::subscription::split_frame;
 use crate::dns::config::DnsOverrides;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
@@ -10,8 +10,6 @@ use crate::metrics::DnsResult;
 use crate::upstream::{self, LinkGrant, Upstream, UpstreamError, clone_if_buffered, read_full_response};
 use hickory_proto::op::ResponseCode;
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use konsul_state::DecodeError;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -47,27 +45,21 @@ impl Exchange {
             }
         });
         let Ok(Ok(answer)) = outcome.await else { return None };
-        if answer.status() != StatusCode::OK {
+        if answer.status() != StatusCode::OK || !upstream::is_framed_dns_reply(&answer) {
             return None;
         }
         let headers = answer.headers();
+        let (frame, message) = split_frame(answer.body()).ok()?;
         Some(UpstreamReply {
+            message,
+            all_addresses: frame.reply,
+            source: Some(frame.source),
             acl_version,
             link_grant: LinkGrant::from_headers(headers),
             has_only_drained: headers.contains_key(ONLY_DRAINED_HEADER),
-            ..decode_body(headers.get(CONTENT_TYPE)?, answer.body()).ok()?
+            ..UpstreamReply::default()
         })
     }
-}
-
-/// Decodes the body of a response. A server of 1.0.0 sends no frame.
-fn decode_body(content_type: &HeaderValue, body: &[u8]) -> Result<UpstreamReply, DecodeError> {
-    if content_type == FRAMED_REPLY_TYPE {
-        let (frame, message) = split_frame(body)?;
-        return Ok(UpstreamReply { message, all_addresses: frame.reply, source: frame.source, ..Default::default() });
-    }
-    let (source, message) = split_freshness(body)?;
-    Ok(UpstreamReply { message: message.to_vec(), source: Some(source), ..Default::default() })
 }
 
 /// Returns the parameters with which a server answers by the settings of another host.

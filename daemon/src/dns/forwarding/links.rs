@@ -13,7 +13,7 @@ use crate::dns::config::DnsConfig;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::{LinkQuestion, LinkTarget, Reply};
 use crate::dns::resolver::DeferredQuery;
-use crate::link::{Access, FailoverOutcome, LinkRoute, Links, PERMISSIONS_HEADER, first_with_instances};
+use crate::link::{Access, DNS_PATH, FailoverOutcome, LinkRoute, Links, PERMISSIONS_HEADER, first_with_instances};
 use crate::metrics::DnsResult;
 use crate::prepared_query::{caller_of_stored_token, failover_parameter};
 use crate::raft::Consensus;
@@ -231,7 +231,7 @@ impl LinkForwarder {
     ) -> Option<UpstreamReply> {
         let parameter = failover.unwrap_or_default();
         let transport = if query.is_tcp { "tcp" } else { "udp" };
-        let path = format!("/v1/internal/link/dns?transport={transport}&{}&{parameter}", self.settings);
+        let path = format!("{DNS_PATH}?transport={transport}&{}&{parameter}", self.settings);
         let mut request = upstream::build_request(Method::POST, &path, query.bytes.to_vec()).ok()?;
         request.headers_mut().clone_from(&link.headers);
         let grant = current_grant(link);
@@ -246,8 +246,8 @@ impl LinkForwarder {
         if matches!(result_for_metrics(&reply.message), DnsResult::Failed | DnsResult::Refused) {
             return None;
         }
-        // The reply may already follow a policy that no heartbeat has reported yet. Servers of 1.0.0 do not say so.
-        let policy_index = reply.link_grant.unwrap_or(grant).policy_index;
+        // The reply may already follow a policy that no heartbeat has reported yet.
+        let policy_index = reply.link_grant?.policy_index;
         Some(UpstreamReply { link_grant: Some(LinkGrant { policy_index, ..grant }), ..reply })
     }
 }

@@ -3,14 +3,10 @@
 //! The host sends its queries, each preceded by its length, as over TCP. The response is a stream of frames, each preceded by its length. The
 //! first one has the limits for replies over UDP. Each of the others has the number of a query and the answer to it.
 //!
-//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`ServerFreshness`], and a frame with the number
-//! after the last query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
+//! Each answer ends with its [`ServerFreshness`] and the weights of its entries. A frame with the number after the last query confirms that
+//! all changes up to its source were sent.
 //!
-//! Hosts since 0.6.0 send `dns.addresses_max` as a parameter of its own, because earlier servers would refuse longer overrides. Only they get
-//! the second format of the first frame.
-//!
-//! Hosts since 1.1.0 send the parameter `weights`. Only they get the weights of an answer's entries, after its source. And only for
-//! them, the reply to a forwarded query is preceded by a frame, which may have all the addresses from which that reply was chosen.
+//! The reply to a single forwarded query is preceded by such a frame, which may have all the addresses from which that reply was chosen.
 
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::message::{self, TransportLimits};
@@ -18,16 +14,14 @@ use crate::dns::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosit
 use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
-    Decode, DecodeError, Encode, Index, Reader, Writer, decode_versioned, encode_versioned, encoded, fields, variants,
+    Decode, DecodeError, Encode, Index, Reader, Writer, decode_versioned, encode_versioned, fields, variants,
 };
 
 const FORMAT_VERSION: u8 = 1;
-const LIMITS_WITH_ADDRESSES_VERSION: u8 = 2;
+const LIMITS_FORMAT_VERSION: u8 = 2;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// The content type of a response that consists of a frame and a message.
-pub(in crate::dns) const FRAMED_REPLY_TYPE: &str = "application/vnd.konsul.dns-reply";
 /// The most questions that a host follows.
 pub(in crate::dns) const QUESTIONS_MAX: usize = 1_000;
 
@@ -50,7 +44,7 @@ pub(in crate::dns) struct AnswerFrame {
     pub(in crate::dns) question_number: usize,
     /// `None`: the host has to forward the query.
     pub(in crate::dns) reply: Option<Reply>,
-    pub(in crate::dns) source: Option<ServerFreshness>,
+    pub(in crate::dns) source: ServerFreshness,
 }
 
 impl DnsOverrides {
@@ -64,23 +58,12 @@ impl DnsOverrides {
     }
 }
 
-/// Returns the response to a forwarded query of a host that has sent its overrides.
-pub(in crate::dns) fn with_freshness(source: ServerFreshness, message: &[u8]) -> Vec<u8> {
-    [&encoded(&source), message].concat()
-}
-
-/// Returns the source and the message in such a response.
-pub(in crate::dns) fn split_freshness(response: &[u8]) -> Result<(ServerFreshness, &[u8]), DecodeError> {
-    let mut from = Reader::new(response);
-    Ok((Decode::get(&mut from, "source")?, from.rest()))
-}
-
-/// Returns the response to a forwarded query of a host that can read weights.
+/// Returns the response to a forwarded query.
 pub(in crate::dns) fn with_frame(source: ServerFreshness, all_addresses: Option<&Reply>, message: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     match all_addresses {
-        Some(reply) => put_answer(&mut out, 0, Some(&encode_reply(reply)), Some(source), &reply.weights),
-        None => put_answer(&mut out, 0, None, Some(source), &[]),
+        Some(reply) => put_answer(&mut out, 0, Some(&encode_reply(reply)), source, &reply.weights),
+        None => put_answer(&mut out, 0, None, source, &[]),
     }
     out.extend_from_slice(message);
     out
@@ -134,53 +117,41 @@ pub(in crate::dns) fn take_frame(received: &mut BytesMut) -> Result<Option<Bytes
 }
 
 /// Appends the first frame.
-pub(in crate::dns) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig, with_addresses: bool) {
+pub(in crate::dns) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig) {
     let udp = (config.udp.answers_max, config.udp.bytes_max, config.udp.marks_truncated);
-    let frame = if with_addresses {
-        encode_versioned(LIMITS_WITH_ADDRESSES_VERSION, &(udp, config.records.addresses_max.unwrap_or(0)))
-    } else {
-        encode_versioned(FORMAT_VERSION, &udp)
-    };
-    put_frame(out, frame);
+    put_frame(out, encode_versioned(LIMITS_FORMAT_VERSION, &(udp, config.records.addresses_max.unwrap_or(0))));
 }
 
-/// Decodes the first frame. `own_addresses_max` applies if the frame has no such limit.
-pub(in crate::dns) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) -> Result<TransportLimits, DecodeError> {
-    let what = "limits of DNS answers";
-    let ((answers_max, bytes_max, marks_truncated), addresses_max) = if frame.first() == Some(&FORMAT_VERSION) {
-        (decode_versioned(FORMAT_VERSION, what, frame)?, own_addresses_max)
-    } else {
-        decode_versioned(LIMITS_WITH_ADDRESSES_VERSION, what, frame)?
-    };
+/// Decodes the first frame.
+pub(in crate::dns) fn read_udp_limits(frame: &[u8]) -> Result<TransportLimits, DecodeError> {
+    let ((answers_max, bytes_max, marks_truncated), addresses_max) =
+        decode_versioned(LIMITS_FORMAT_VERSION, "limits of DNS answers", frame)?;
     Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated, addresses_max })
 }
 
-/// Appends the frame with the answer to the question with this number. `reply`: from [`encode_reply`]. `weights`: those of its entries;
-/// they are only written after a `source`.
+/// Appends the frame with the answer to the question with this number. `reply`: from [`encode_reply`]. `weights`: those of its entries.
 pub(in crate::dns) fn put_answer(
     out: &mut Vec<u8>,
     number: usize,
     reply: Option<&[u8]>,
-    source: Option<ServerFreshness>,
+    source: ServerFreshness,
     weights: &[u16],
 ) {
     let mut frame = Writer::new();
     frame.usize(number);
     frame.bool(reply.is_some());
     frame.raw(reply.unwrap_or_default());
-    if let Some(source) = source {
-        source.put(&mut frame);
-        weights.iter().for_each(|weight| frame.u16(*weight));
-    }
+    source.put(&mut frame);
+    weights.iter().for_each(|weight| frame.u16(*weight));
     put_frame(out, frame.into_vec());
 }
 
-/// Decodes a frame of [`put_answer`]. The source and the weights at its end are optional.
+/// Decodes a frame of [`put_answer`]. An answer whose entries are equal has no weights.
 pub(in crate::dns) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
     let question_number = from.usize("number")?;
     let mut reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
-    let source = if from.rest().is_empty() { None } else { Some(Decode::get(&mut from, "source")?) };
+    let source = Decode::get(&mut from, "source")?;
     if let Some(reply) = &mut reply
         && !from.rest().is_empty()
     {
@@ -266,6 +237,7 @@ mod tests {
     use super::*;
     use crate::mangled::fuzz;
     use hickory_proto::op::ResponseCode;
+    use konsul_state::encoded;
 
     fn sample_reply() -> Reply {
         let record = |owner, body: &[u8]| Record { owner, body: body.into() };
@@ -288,22 +260,18 @@ mod tests {
     fn an_answer_round_trips() {
         let source =
             ServerFreshness { state_index: Index::new(9), has_leader: true, since_leader_ms: 3, max_stale_ms: Some(5) };
-        let frames = [None, Some(source)].map(|source| {
-            let mut out = Vec::new();
-            put_answer(&mut out, 7, Some(&encode_reply(&sample_reply())), source, &[]);
-            let frame = out.split_off(LENGTH_PREFIX_BYTES);
-            assert_eq!(
-                read_answer(&frame).unwrap(),
-                AnswerFrame { question_number: 7, reply: Some(sample_reply()), source }
-            );
-            frame
-        });
-        assert_eq!(frames[1], [&frames[0][..], &[9, 1, 3, 1, 5]].concat(), "as it was first written");
-        assert_eq!(split_freshness(&with_freshness(source, b"message")).unwrap(), (source, &b"message"[..]));
+        let mut out = Vec::new();
+        put_answer(&mut out, 7, Some(&encode_reply(&sample_reply())), source, &[]);
+        let frame = out.split_off(LENGTH_PREFIX_BYTES);
+        assert_eq!(
+            read_answer(&frame).unwrap(),
+            AnswerFrame { question_number: 7, reply: Some(sample_reply()), source }
+        );
+        assert!(frame.ends_with(&[9, 1, 3, 1, 5]), "as it was first written");
         let (main, address) = ([0, 10].as_slice(), b"\x01\x02\x03\x01a\0\x07address");
         let entry = [main, b"srv record", address, &[1, 2, 3, 0, 1, 1, 4], b"glue"].concat();
         assert_eq!(encoded(&sample_reply().entries[0]), entry, "version 1 as it was first written");
-        fuzz(&frames, |mangled| drop(read_answer(mangled)));
+        fuzz(&[frame], |mangled| drop(read_answer(mangled)));
     }
 
     #[test]

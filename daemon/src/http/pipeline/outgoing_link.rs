@@ -196,8 +196,7 @@ impl LinkedRequest<'_> {
         if self.request.client.agent().is_none() {
             return Ok(response);
         }
-        // An agent before 1.0.0 makes no offer and must not cache: it would mistake contact to this server for contact to the other
-        // datacenter.
+        // An agent makes an offer with each read that it may cache.
         let Some(offer) = Offer::from_headers(self.request.headers) else { return Ok(response) };
         let validity = CacheValidity { state_index: grant.state_index, token_ttl: self.token_ttl(&grant.link) };
         validity.write_headers(response.headers_mut());

@@ -1,7 +1,7 @@
 //! Sends agents to another server while this one is clearly behind the others. Clients of this host have no other server, so they wait.
 //!
 //! For an agent, such a server has no leader. The agent then changes to the first server that has one. If it reaches no other server, it
-//! stays, and its writes and stale reads continue. Agents of earlier versions do the same.
+//! stays, and its writes and stale reads continue.
 
 use super::query::accepts_stale_read;
 use crate::http::context::{ApiRequest, MemberContext};

@@ -20,7 +20,6 @@ use konsul_api::cluster::ErrorResponse;
 use konsul_api::error::error_and_causes;
 use konsul_api::error_reason::ErrorReason;
 use konsul_api::link::LinkState;
-use konsul_api::text_formats::refusal;
 use konsul_state::{DecodeError, NotApplied};
 use std::borrow::Cow;
 use std::error::Error;
@@ -177,12 +176,11 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> ApiError {
         match error {
             ProposeError::NotCommitted(error) => error.into(),
-            ProposeError::NotApplied(NotApplied::Refused(text)) => {
-                let reason = refusal::reason(&text);
-                ApiError::refused_with_500(text).with_reason(reason)
-            }
             ProposeError::NotApplied(NotApplied::UnexpectedOutcome(outcome)) => {
                 ApiError::Unexpected { what: format!("outcome {outcome:?}") }
+            }
+            ProposeError::NotApplied(refusal) => {
+                ApiError::refused_with_500(refusal.to_string()).with_reason(reason::reason_of_refusal(&refusal))
             }
         }
     }
@@ -446,7 +444,6 @@ impl ApiError {
             },
             ApiError::CompareStates(error) => match error {
                 CompareError::NoLeader => StatusCode::SERVICE_UNAVAILABLE,
-                CompareError::ClusterVersionTooOld { .. } => StatusCode::CONFLICT,
                 CompareError::WriteCheckPoint(_) | CompareError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
             ApiError::TooManyBlockingQueries { .. }
@@ -557,7 +554,7 @@ mod tests {
         let no_leader = ProposeError::from(NotCommitted::NoLeader { waited_ms: 7000 });
         let wrapped = crate::issuer::IssuerError::Propose(no_leader);
         assert_eq!(header(ApiError::conflict(chain(&wrapped)).with_reason_of(&wrapped)), "no-leader");
-        let too_old = NotApplied::Refused("the cluster is at version 3, and this needs version 4".to_owned());
+        let too_old = NotApplied::VersionTooOld { current: 7, needed: 8 };
         assert_eq!(header(ApiError::conflict_if_refused(ProposeError::from(too_old))), "cluster-version-too-old");
     }
 

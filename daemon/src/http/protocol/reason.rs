@@ -7,8 +7,7 @@ use crate::issuer::IssuerError;
 use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use hyper::header::{HeaderMap, HeaderValue};
 use konsul_api::error_reason::ErrorReason;
-use konsul_api::text_formats::{refusal, txn_failure};
-use konsul_state::{NotApplied, TxnOutcome};
+use konsul_state::{NotApplied, TxnFailureCause, TxnOutcome};
 use std::error::Error;
 
 /// Returns the reason of this error alone, without its causes.
@@ -16,8 +15,7 @@ pub(super) fn reason_of(error: &(dyn Error + 'static)) -> Option<ErrorReason> {
     if let Some(error) = error.downcast_ref::<ProposeError>() {
         return match error {
             ProposeError::NotCommitted(error) => reason_of(error),
-            ProposeError::NotApplied(NotApplied::Refused(text)) => refusal::reason(text),
-            ProposeError::NotApplied(NotApplied::UnexpectedOutcome(_)) => None,
+            ProposeError::NotApplied(refusal) => reason_of_refusal(refusal),
         };
     }
     if let Some(denied) = error.downcast_ref::<Denied>() {
@@ -29,10 +27,17 @@ pub(super) fn reason_of(error: &(dyn Error + 'static)) -> Option<ErrorReason> {
         Some(ErrorReason::OutcomeUnknown)
     } else if let Some(CompareError::WriteCheckPoint(cause)) = error.downcast_ref() {
         reason_of(cause)
-    } else if let Some(CompareError::ClusterVersionTooOld { .. }) = error.downcast_ref() {
-        Some(ErrorReason::ClusterVersionTooOld)
     } else {
         None
+    }
+}
+
+/// Returns the reason for a command that had no effect.
+pub(super) fn reason_of_refusal(refusal: &NotApplied) -> Option<ErrorReason> {
+    match refusal {
+        NotApplied::NotUndoable(_) => Some(ErrorReason::NotUndoable),
+        NotApplied::VersionTooOld { .. } => Some(ErrorReason::ClusterVersionTooOld),
+        NotApplied::Refused(_) | NotApplied::UnexpectedOutcome(_) => None,
     }
 }
 
@@ -63,6 +68,11 @@ pub(crate) fn add_txn_header(headers: &mut HeaderMap, outcome: &TxnOutcome) {
     if let Err(failures) = outcome
         && let Some(first) = failures.first()
     {
-        add_header(headers, txn_failure::reason(&first.what));
+        let reason = match first.cause {
+            TxnFailureCause::LockHeld => Some(ErrorReason::LockHeld),
+            TxnFailureCause::LockDelay => Some(ErrorReason::LockDelay),
+            TxnFailureCause::StaleIndex | TxnFailureCause::CheckRefused | TxnFailureCause::Other => None,
+        };
+        add_header(headers, reason);
     }
 }

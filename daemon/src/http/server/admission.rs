@@ -74,7 +74,7 @@ impl ConnectionActivity {
     /// Marks the begin of a request. Returns `false` if the connection is being closed; then the request must not be processed.
     pub(crate) fn try_begin_request(&self) -> bool {
         let busy_unless_closed = |state| if state == STATE_CLOSED { None } else { Some(STATE_BUSY) };
-        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, busy_unless_closed).is_ok()
+        self.state.try_update(Ordering::AcqRel, Ordering::Acquire, busy_unless_closed).is_ok()
     }
 
     /// Marks that the response to the last request is complete.

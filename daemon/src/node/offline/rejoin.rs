@@ -178,8 +178,11 @@ fn request_admission(config: &Config, me: &NewNodeConfig, token: &Token) -> Comm
     match network_runtime()?.block_on(Box::pin(server_entry::join(me, parameters))) {
         Ok(entry) => Ok(entry),
         Err(InitOrJoinError::Refused { why } | InitOrJoinError::Unreachable { why }) => Err(CommandError::refused(why)),
-        Err(error @ (InitOrJoinError::Failed { .. } | InitOrJoinError::Busy { .. } | InitOrJoinError::Stopping)) => {
-            Err(CommandError::failed(format!("{error}; the data of this node is unchanged")))
-        }
+        Err(
+            error @ (InitOrJoinError::Failed { .. }
+            | InitOrJoinError::Busy { .. }
+            | InitOrJoinError::Starting { .. }
+            | InitOrJoinError::Stopping),
+        ) => Err(CommandError::failed(format!("{error}; the data of this node is unchanged"))),
     }
 }

@@ -6,7 +6,6 @@ use super::write::AclWrite;
 use crate::codec::Writer;
 use crate::fields::Encode;
 use crate::proposal::{TAG_GROUP, expect_written, put_group};
-use crate::version::VERSION_OF_SESSIONS;
 use crate::{NotApplied, Outcome, Proposal};
 
 /// Sets the mode and creates the first token. With two log entries, another client could create the token between them. The outcome is
@@ -29,7 +28,6 @@ impl Proposal for EnableAcl<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
     const METRIC_LABELS: &'static [&'static str] = &["acl"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
     fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         match reply {

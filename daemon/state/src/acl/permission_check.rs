@@ -2,14 +2,13 @@
 
 use super::row::{AclRole, AclToken};
 use super::settings::{AclMode, read_bool_setting, read_mode};
-use crate::author::{Attribution, Author};
+use crate::author::Attribution;
 use crate::codec::Writer;
 use crate::fields::{Decode, Encode, fields};
 use crate::proposal::encoded_command;
 use crate::rows;
 use crate::schema::{ACL_POLICIES, ACL_ROLES, ACL_SECRETS, ACL_TOKENS, Tables, sm};
 use crate::table::TableId;
-use crate::version::{VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 use heed::RoTxn;
@@ -161,7 +160,6 @@ impl<P: Proposal> Proposal for AclChecked<'_, P> {
     type Outcome = Option<P::Outcome>;
     const COMMAND_TAG: Option<u8> = None;
     const METRIC_LABELS: &'static [&'static str] = P::METRIC_LABELS;
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = P::GROUPABLE;
 
     fn metric_label_position(&self) -> usize {
@@ -169,14 +167,7 @@ impl<P: Proposal> Proposal for AclChecked<'_, P> {
     }
 
     fn cluster_version_min(&self) -> u32 {
-        let of_check = match (self.basis, self.attribution) {
-            (Some(_), _) | (None, Some(Attribution { author: Author::Person { .. }, .. })) => {
-                VERSION_OF_CLIENT_ISOLATION
-            }
-            (None, Some(_)) => VERSION_OF_AGENTS,
-            (None, None) => VERSION_OF_SESSIONS,
-        };
-        of_check.max(self.proposal.cluster_version_min())
+        self.proposal.cluster_version_min().max(Self::CLUSTER_VERSION_MIN)
     }
 
     fn convert_outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {

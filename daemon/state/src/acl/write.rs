@@ -1,6 +1,6 @@
 //! Applies changes of access control.
 
-use super::login::{self, AclAuthMethod, AclBindingRule, TokenLocality};
+use super::login::{self, AclAuthMethod, AclBindingRule};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
 use super::row::{AclPolicy, AclRole, AclToken};
 use super::rule::Rule;
@@ -15,7 +15,7 @@ use crate::schema::{
     ACL_TOKENS, SM, sm,
 };
 use crate::table::TableId;
-use crate::version::{self, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
+use crate::version::{self, VERSION_OF_CLIENT_ISOLATION};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
 
@@ -78,14 +78,6 @@ impl Proposal for AclWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = Some(30);
     const METRIC_LABELS: &'static [&'static str] = &["acl"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
-
-    fn cluster_version_min(&self) -> u32 {
-        let has_offset =
-            matches!(self, AclWrite::Token(token) | AclWrite::Bootstrap(token) if !token.expiry_offset.is_empty());
-        let is_local = matches!(self, AclWrite::AuthMethod(method) if method.locality == TokenLocality::Local);
-        if has_offset || is_local { VERSION_OF_CLIENT_ISOLATION } else { Self::CLUSTER_VERSION_MIN }
-    }
 
     fn convert_outcome(outcome: Outcome) -> Result<bool, NotApplied> {
         expect_written(outcome)

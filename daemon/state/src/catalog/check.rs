@@ -37,10 +37,9 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     let keeps_status =
         under_other_service.is_none() && old.as_ref().is_some_and(|old| old.value.status == check.status);
     // The index row holds the time of the last change of status. Before cluster version 4, which turns the history on, every change writes
-    // it, as the older version does, because members of both have to count the writes alike.
+    // it, and without a time. Entries of that time have to give the same records on every member.
     if !w.history.is_on || !keeps_status {
         let time = w.times.wall_ms.to_le_bytes();
-        // Members of older versions write no times, and all members must have the same records.
         let time: &[&[u8]] = if w.history.is_on { &[&time] } else { &[] };
         w.put(CHECKS_BY_SERVICE, &rows::key(&[check.node, check.service_id, check.id]), time)?;
     }

@@ -1,6 +1,6 @@
 //! The stored rows of one host and everything on it, for readers that keep them longer than a view or send them to another node.
 
-use super::{Locality, Node, Service};
+use super::{Node, Service};
 use crate::check::Check;
 use crate::codec::DecodeError;
 use crate::fields::{decode_versioned, encode_versioned, fields};
@@ -84,18 +84,6 @@ impl HostRows {
         let services = self.services()?.into_iter().map(|row| row.modify_index);
         let checks = self.checks()?.into_iter().map(|row| row.modify_index);
         Ok(node.into_iter().chain(services).chain(checks).max().unwrap_or_default())
-    }
-
-    /// Returns the rows without the fields of cluster version 5, for an agent that cannot decode them.
-    pub fn without_added_fields(mut self) -> Result<HostRows, DecodeError> {
-        let locality = Locality::default();
-        if let Some(row) = &mut self.node {
-            *row = row.with_value(&Node { locality, ..row.node()?.value });
-        }
-        for row in &mut self.services {
-            *row = row.with_value(&Service { locality, socket_path: "", ..row.service()?.value });
-        }
-        Ok(self)
     }
 
     /// Encodes the rows for another node.

@@ -8,7 +8,6 @@ use crate::codec::DecodeError;
 use crate::fields::fields;
 use crate::rows::{self, PutEffect, Row, StringPairs};
 use crate::schema::{CHECKS, NODES, NODES_BY_ID};
-use crate::version::{VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, StateError};
 
@@ -30,13 +29,6 @@ pub struct Node<'a> {
 }
 
 fields!(Node<'a> { name, id, address, tagged_addresses, locality = 0x80, meta });
-
-impl Node<'_> {
-    /// Returns the first cluster version that can store this host.
-    pub(crate) fn cluster_version_min(&self) -> u32 {
-        if self.locality.is_empty() { VERSION_OF_SESSIONS } else { VERSION_OF_CLIENT_ISOLATION }
-    }
-}
 
 /// Writes a host. The error text gives the reason for a refusal.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {

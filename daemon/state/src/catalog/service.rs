@@ -8,7 +8,6 @@ use crate::fields::fields;
 use crate::rows::{self, PutEffect, StringPairs};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES, SERVICES_BY_NAME};
 use crate::table::TableId;
-use crate::version::{VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, StateError};
 
@@ -85,17 +84,6 @@ fields!(Service<'a> {
     id, name, tags, address, port, tagged_addresses, meta, weight_passing, weight_warning, enable_tag_override,
     locality = 0x80, socket_path = 0x81, origin
 });
-
-impl Service<'_> {
-    /// Returns the first cluster version that can store this instance.
-    pub(crate) fn cluster_version_min(&self) -> u32 {
-        if self.locality.is_empty() && self.socket_path.is_empty() {
-            VERSION_OF_SESSIONS
-        } else {
-            VERSION_OF_CLIENT_ISOLATION
-        }
-    }
-}
 
 /// Writes an instance on an existing host.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {

@@ -1,13 +1,12 @@
 //! The commands of the catalog.
 
 use super::register::{Registration, register};
-use super::{Service, put_check, remove_check, remove_node, remove_service};
+use super::{put_check, remove_check, remove_node, remove_service};
 use crate::check::{Check, CheckStatus, RegistrationOrigin};
 use crate::fields::{fields, variants};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_none_or_written};
 use crate::rows::{self, too_large_reason};
 use crate::schema::{CHECKS, NODES};
-use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 
@@ -69,7 +68,6 @@ impl Proposal for CatalogWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = None;
     const METRIC_LABELS: &'static [&'static str] = &["register", "deregister", "check_report"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -77,15 +75,6 @@ impl Proposal for CatalogWrite<'_> {
             CatalogWrite::Register(_) => 0,
             CatalogWrite::Deregister(_) => 1,
             CatalogWrite::ReportCheck(_) => 2,
-        }
-    }
-
-    fn cluster_version_min(&self) -> u32 {
-        match self {
-            CatalogWrite::Register(Registration { node, service, .. }) => {
-                service.iter().map(Service::cluster_version_min).fold(node.cluster_version_min(), u32::max)
-            }
-            CatalogWrite::Deregister(_) | CatalogWrite::ReportCheck(_) => Self::CLUSTER_VERSION_MIN,
         }
     }
 

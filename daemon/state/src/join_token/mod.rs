@@ -14,7 +14,6 @@ use crate::fields::fields;
 use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::JOIN_TOKENS;
-use crate::version::{VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_LINKS};
 use crate::writes::Writes;
 use crate::{Index, JoinRole, JoinTokenRefusal, NotApplied, Outcome, Proposal, StateError, View};
 use record::id_text;
@@ -72,15 +71,6 @@ impl Proposal for CreateJoinToken<'_> {
     type Outcome = ();
     const COMMAND_TAG: Option<u8> = Some(10);
     const METRIC_LABELS: &'static [&'static str] = &["token_create"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
-
-    fn cluster_version_min(&self) -> u32 {
-        match self.role {
-            JoinRole::Voter | JoinRole::Learner => Self::CLUSTER_VERSION_MIN,
-            JoinRole::Agent => VERSION_OF_AGENTS,
-            JoinRole::Datacenter => VERSION_OF_LINKS,
-        }
-    }
 
     fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         expect_no_result(reply)
@@ -126,7 +116,7 @@ pub struct RevokeJoinToken<'a> {
 fields!(RevokeJoinToken<'a> { id, now_ms, requested_by, client_address });
 
 // The outcome is whether the token exists.
-proposal!(RevokeJoinToken<'_>: 11, "token_revoke", since VERSION_MIN, expect_written -> bool);
+proposal!(RevokeJoinToken<'_>: 11, "token_revoke", expect_written -> bool);
 
 impl<'a> LogCommand<'a> for RevokeJoinToken<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
@@ -180,7 +170,6 @@ impl Proposal for UseJoinToken<'_> {
     type Outcome = Result<JoinRole, JoinTokenRefusal>;
     const COMMAND_TAG: Option<u8> = Some(12);
     const METRIC_LABELS: &'static [&'static str] = &["token_use"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
     fn convert_outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
         if let Outcome::JoinTokenUsed(used) = reply { Ok(used) } else { Err(reply.into()) }

@@ -4,7 +4,6 @@ use super::dry_run::DryRun;
 use super::write::{KvWrite, WriteEffect, invalid_write_reason, write};
 use crate::fields::fields;
 use crate::proposal::LogCommand;
-use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 
@@ -39,7 +38,6 @@ impl Proposal for KvBatch<'_> {
     type Outcome = KvBatchOutcome;
     const COMMAND_TAG: Option<u8> = Some(3);
     const METRIC_LABELS: &'static [&'static str] = &["batch"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
     fn convert_outcome(reply: Outcome) -> Result<KvBatchOutcome, NotApplied> {
         match reply {

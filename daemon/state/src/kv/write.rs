@@ -7,7 +7,6 @@ use crate::checksum::Checksum;
 use crate::fields::variants;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, TOMBSTONES};
-use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 
@@ -70,7 +69,6 @@ impl Proposal for KvWrite<'_> {
     const COMMAND_TAG: Option<u8> = Some(1);
     const METRIC_LABELS: &'static [&'static str] =
         &["kv_set", "kv_cas", "kv_delete", "kv_delete_cas", "kv_delete_tree"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -99,7 +97,7 @@ impl<'a> LogCommand<'a> for KvWrite<'a> {
             of_key => of_key.key().unwrap_or_default(),
         };
         if let Some(why) = history::retention_refusal(w, path, is_tree)? {
-            return Ok(Outcome::Refused(why));
+            return Ok(Outcome::NotUndoable(why.to_owned()));
         }
         Ok(Outcome::Written(write(w, index, self)? != WriteEffect::ConditionFailed))
     }

@@ -2,9 +2,11 @@
 
 mod join_token;
 mod txn;
+mod version_7;
 
 pub use join_token::{JoinRole, JoinTokenRefusal};
-pub use txn::{TxnEntry, TxnFailure, TxnResult};
+pub use txn::{TxnEntry, TxnFailure, TxnFailureCause, TxnResult};
+pub(crate) use version_7::{NOT_UNDOABLE_PREFIX, NOT_UNDOABLE_SUFFIX};
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode};
@@ -38,6 +40,8 @@ pub enum Outcome {
     },
     /// The state machine refused the command. The text contains the reason and what to do.
     Refused(String),
+    /// The command was not applied, because the history cannot keep the old values, for this reason.
+    NotUndoable(String),
     /// The role in which a node may join with a token, or the reason for a refusal.
     JoinTokenUsed(Result<JoinRole, JoinTokenRefusal>),
     /// The outcome of each command in a group.
@@ -63,6 +67,8 @@ mod kind {
     pub(super) const TAG_GROUP: u8 = 20;
     pub(super) const TAG_TXN_EXTENDED: u8 = 21;
     pub(super) const TAG_ACL_CHECK_OUTDATED: u8 = 22;
+    pub(super) const TAG_NOT_UNDOABLE: u8 = 23;
+    pub(super) const TAG_TXN_FAILED_WITH_CAUSES: u8 = 24;
 }
 
 impl Outcome {
@@ -73,7 +79,7 @@ impl Outcome {
             Outcome::None => out.u8(kind::TAG_NONE),
             Outcome::Written(held) => put_tagged(kind::TAG_WRITTEN, held, out),
             Outcome::Txn(Ok(results)) => put_txn_results(results, out),
-            Outcome::Txn(Err(failures)) => put_tagged(kind::TAG_TXN_FAILED, failures, out),
+            Outcome::Txn(Err(failures)) => put_txn_failures(failures, out),
             Outcome::Batch { applied, results } => {
                 put_tagged(kind::TAG_BATCH, applied, out);
                 results.put(out);
@@ -82,6 +88,7 @@ impl Outcome {
             Outcome::Restored { entries } => put_tagged(kind::TAG_RESTORED, entries, out),
             Outcome::Outdated => out.u8(kind::TAG_ACL_CHECK_OUTDATED),
             Outcome::Refused(why) => put_tagged(kind::TAG_REFUSED, why, out),
+            Outcome::NotUndoable(obstacle) => put_tagged(kind::TAG_NOT_UNDOABLE, obstacle, out),
             Outcome::JoinTokenUsed(Ok(role)) => put_tagged(kind::TAG_TOKEN_USED, role, out),
             Outcome::JoinTokenUsed(Err(refusal)) => put_tagged(kind::TAG_TOKEN_REFUSED, refusal, out),
             Outcome::Group(members) => {
@@ -115,6 +122,11 @@ impl Outcome {
             }
             kind::TAG_TXN_EXTENDED => Outcome::Txn(Ok(Vec::get(from, "results")?)),
             kind::TAG_TXN_FAILED => Outcome::Txn(Err(Vec::get(from, "failures")?)),
+            kind::TAG_TXN_FAILED_WITH_CAUSES => Outcome::Txn(Err(from.list("failures", |from| {
+                let (failure, cause) = Decode::get(from, "failure")?;
+                Ok(TxnFailure { cause, ..failure })
+            })?)),
+            kind::TAG_NOT_UNDOABLE => Outcome::NotUndoable(String::get(from, "obstacle")?),
             kind::TAG_BATCH => Outcome::Batch { applied: from.bool("applied")?, results: Vec::get(from, "results")? },
             kind::TAG_ACL_CHECK_OUTDATED => Outcome::Outdated,
             kind::TAG_ADMITTED => Outcome::Admitted { node_id: from.u64("node id")? },
@@ -122,7 +134,7 @@ impl Outcome {
             kind::TAG_REFUSED => Outcome::Refused(String::get(from, "reason")?),
             kind::TAG_TOKEN_USED => Outcome::JoinTokenUsed(Ok(JoinRole::get(from, "role")?)),
             kind::TAG_TOKEN_REFUSED => Outcome::JoinTokenUsed(Err(JoinTokenRefusal::get(from, "refusal")?)),
-            found => return Err(DecodeError::unknown("outcome kind", found, kind::TAG_ACL_CHECK_OUTDATED)),
+            found => return Err(DecodeError::unknown("outcome kind", found, kind::TAG_TXN_FAILED_WITH_CAUSES)),
         })
     }
 }
@@ -132,12 +144,25 @@ fn put_tagged(kind: u8, fields: &impl Encode, to: &mut Writer) {
     fields.put(to);
 }
 
+/// Writes the failures of a transaction, with their causes if any has one.
+fn put_txn_failures(failures: &Vec<TxnFailure>, to: &mut Writer) {
+    if failures.iter().all(|failure| failure.cause == TxnFailureCause::Other) {
+        return put_tagged(kind::TAG_TXN_FAILED, failures, to);
+    }
+    to.u8(kind::TAG_TXN_FAILED_WITH_CAUSES);
+    to.usize(failures.len());
+    for failure in failures {
+        failure.put(to);
+        failure.cause.put(to);
+    }
+}
+
 /// Returns the result if it is an unlocked key.
 fn unlocked_entry(result: &TxnResult) -> Option<&TxnEntry> {
     if let TxnResult::Key(entry @ TxnEntry { session: None, .. }) = result { Some(entry) } else { None }
 }
 
-/// Writes the results of a transaction. If they are only unlocked keys, it uses the format that every version can read.
+/// Writes the results of a transaction. If they are only unlocked keys, it uses the shorter format.
 fn put_txn_results(results: &Vec<TxnResult>, to: &mut Writer) {
     if results.iter().any(|result| unlocked_entry(result).is_none()) {
         return put_tagged(kind::TAG_TXN_EXTENDED, results, to);

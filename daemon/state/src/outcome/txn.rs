@@ -1,7 +1,7 @@
 //! The results of a transaction.
 
 use crate::codec::{DecodeError, Reader, Writer};
-use crate::fields::{Decode, Encode, fields};
+use crate::fields::{Decode, Encode, fields, variants};
 use crate::rows::StoredRow;
 
 /// One result of a transaction.
@@ -43,10 +43,36 @@ pub struct TxnFailure {
     pub op_index: u32,
     /// The reason. Clients compare this text.
     pub what: String,
+    /// The reason as a value.
+    pub cause: TxnFailureCause,
+}
+
+/// The causes of a failed operation that a caller tells apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum TxnFailureCause {
+    /// Any other cause.
+    #[default]
+    Other,
+    /// Another session holds the key.
+    LockHeld,
+    /// The lock delay of the key's last holder has not passed.
+    LockDelay,
+    /// The key or row does not have the index that the operation names.
+    StaleIndex,
+    /// The check does not fit the services of its host.
+    CheckRefused,
+}
+
+impl TxnFailure {
+    /// Returns a failure whose cause no caller tells apart.
+    pub fn other(op_index: u32, what: String) -> TxnFailure {
+        TxnFailure { op_index, what, cause: TxnFailureCause::Other }
+    }
 }
 
 fields!(TxnEntry { key, value, flags, lock_index, create_index, modify_index; session });
-fields!(TxnFailure { op_index, what });
+fields!(TxnFailure { op_index, what; cause });
+variants!(TxnFailureCause { 0 => Other, 1 => LockHeld, 2 => LockDelay, 3 => StaleIndex, 4 => CheckRefused });
 
 /// The kinds of results. A number is never reused.
 const TAG_KEY: u8 = 1;

@@ -14,7 +14,7 @@ use crate::kv::{self, tombstone};
 use crate::proposal::{LogCommand, TAG_GROUP, encoded_command};
 use crate::schema::{KEYS_BY_SESSION, KV, SM, STAGED, sm};
 use crate::table::TableId;
-use crate::version::{self, VERSION_MIN, VERSION_OF_KEY_SWITCH, VERSION_OF_SESSIONS};
+use crate::version::{self, VERSION_OF_KEY_SWITCH};
 use crate::writes::Writes;
 use crate::{
     AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock,
@@ -79,16 +79,6 @@ impl Proposal for Restore<'_> {
     type Outcome = u64;
     const COMMAND_TAG: Option<u8> = None;
     const METRIC_LABELS: &'static [&'static str] = &["restore"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
-
-    fn cluster_version_min(&self) -> u32 {
-        match self {
-            Restore::Sweep | Restore::AuditedCommit { .. } => VERSION_OF_KEY_SWITCH,
-            Restore::Begin { .. } | Restore::Stage { .. } | Restore::Commit { .. } | Restore::Abort { .. } => {
-                VERSION_MIN
-            }
-        }
-    }
 
     fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         if let Outcome::Restored { entries } = reply { Ok(entries) } else { Err(reply.into()) }
@@ -211,7 +201,6 @@ impl Proposal for EndSessionsAndRestore<'_> {
     type Outcome = u64;
     const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
     const METRIC_LABELS: &'static [&'static str] = &["restore"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
     fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         let Outcome::Group(each) = reply else { return Err(reply.into()) };

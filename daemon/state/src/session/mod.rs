@@ -19,7 +19,6 @@ use crate::proposal::{
 };
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{CHECKS, KEYS_BY_SESSION, NODES, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE};
-use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Entry, Index, NotApplied, Outcome, Proposal, StateError, View};
 
@@ -50,7 +49,6 @@ impl Proposal for SessionWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = None;
     const METRIC_LABELS: &'static [&'static str] = &["session_create", "session_end"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -99,7 +97,6 @@ impl Proposal for ExpireSessions<'_> {
     type Outcome = ();
     const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
     const METRIC_LABELS: &'static [&'static str] = &["session_end"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
     fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         let Outcome::Group(each) = reply else { return Err(reply.into()) };

@@ -1,7 +1,7 @@
 //! Transactions with locks, hosts, services or checks. The operations are applied one by one, and all are undone if one fails.
 
 use super::results::{ResultCollector, table_and_key};
-use super::{TXN_RESULT_BYTES_MAX, apply_write, op_failure_reason, quoted, size_limited_outcome};
+use super::{OpFailure, TXN_RESULT_BYTES_MAX, apply_write, op_failure_reason, quoted, size_limited_outcome};
 use crate::catalog::{
     capacity_refusal, invalid_reason, put_check, put_node, put_service, remove_check, remove_node, remove_service,
 };
@@ -13,7 +13,8 @@ use crate::schema::{KV, NODES, Tables};
 use crate::undo::UNDO_BYTES_MAX;
 use crate::writes::Writes;
 use crate::{
-    CatalogOp, CatalogRow, CatalogVerb, Index, KvWrite, LockWrite, Outcome, Registration, StateError, TxnFailure, TxnOp,
+    CatalogOp, CatalogRow, CatalogVerb, Index, KvWrite, LockWrite, Outcome, Registration, StateError, TxnFailureCause,
+    TxnOp,
 };
 use heed::RoTxn;
 
@@ -25,7 +26,7 @@ pub(super) fn apply(w: &mut Writes<'_>, index: Index, ops: &[TxnOp<'_>]) -> Resu
     for (n, op) in (0..).zip(ops) {
         match apply_op(w, index, op, &mut results) {
             Ok(Ok(())) => {}
-            Ok(Err(what)) => failures.push(TxnFailure { op_index: n, what }),
+            Ok(Err(failure)) => failures.push(failure.at(n)),
             Err(StateError::TooMuchToUndo) => {
                 w.undo_all()?;
                 let mib = UNDO_BYTES_MAX >> 20;
@@ -49,7 +50,7 @@ fn apply_op(
     index: Index,
     op: &TxnOp<'_>,
     results: &mut ResultCollector,
-) -> Result<Result<(), String>, StateError> {
+) -> Result<Result<(), OpFailure>, StateError> {
     match op {
         TxnOp::Lock(lock) => return apply_lock(w, index, lock, results),
         TxnOp::Catalog(catalog) if catalog.verb != CatalogVerb::Get => {
@@ -60,7 +61,7 @@ fn apply_op(
         {
             let why = "the tree is too large to be deleted together with locks or services; delete it in a separate \
                        request";
-            return Ok(Err(why.to_owned()));
+            return Ok(Err(why.to_owned().into()));
         }
         // The other operations are checked and applied as in a transaction of keys alone.
         _ => {}
@@ -69,8 +70,8 @@ fn apply_op(
         let relevant = op.condition_key().into_iter();
         op_failure_reason(&mut DryRun::new(w.tables, &w.txn, index, relevant), op)?
     };
-    if let Some(what) = failure {
-        return Ok(Err(what));
+    if let Some(failure) = failure {
+        return Ok(Err(failure));
     }
     apply_write(w, index, op, Some(results))?;
     results.add_read_results(&w.tables, &w.txn, op)?;
@@ -82,18 +83,22 @@ fn apply_lock(
     index: Index,
     lock: &LockWrite<'_>,
     results: &mut ResultCollector,
-) -> Result<Result<(), String>, StateError> {
+) -> Result<Result<(), OpFailure>, StateError> {
     let key = quoted(lock.key);
     Ok(match lock::acquire_or_release(w, index, lock)? {
         Ok(head) => {
             results.add(lock.key, &head, None);
             Ok(())
         }
-        Err(LockRefusal::InvalidSession) => Err(format!("invalid session \"{}\"", SessionId(lock.session))),
-        Err(LockRefusal::HeldByOther) => Err(format!("failed to lock key {key}, lock is already held")),
-        Err(LockRefusal::InLockDelay) => Err(format!("failed to lock key {key} due to lock delay")),
+        Err(LockRefusal::InvalidSession) => Err(format!("invalid session \"{}\"", SessionId(lock.session)).into()),
+        Err(LockRefusal::HeldByOther) => {
+            Err(OpFailure(TxnFailureCause::LockHeld, format!("failed to lock key {key}, lock is already held")))
+        }
+        Err(LockRefusal::InLockDelay) => {
+            Err(OpFailure(TxnFailureCause::LockDelay, format!("failed to lock key {key} due to lock delay")))
+        }
         Err(LockRefusal::NotHeld) => {
-            Err(format!("failed to unlock key {key}, lock isn't held, or is held by another session"))
+            Err(format!("failed to unlock key {key}, lock isn't held, or is held by another session").into())
         }
     })
 }
@@ -124,12 +129,12 @@ fn apply_catalog_op(
     index: Index,
     op: &CatalogOp<'_>,
     results: &mut ResultCollector,
-) -> Result<Result<(), String>, StateError> {
+) -> Result<Result<(), OpFailure>, StateError> {
     let CatalogOp { verb, row } = op;
     if let CatalogRow::Service { service, .. } = row
         && service.name.is_empty()
     {
-        return Ok(Err("Must provide service name with ID".to_owned()));
+        return Ok(Err("Must provide service name with ID".to_owned().into()));
     }
     let (table, key) = table_and_key(row);
     let current_index = match w.tables.at(table).get(&w.txn, &key)? {
@@ -138,10 +143,12 @@ fn apply_catalog_op(
     };
     match verb {
         CatalogVerb::Cas(expected) if current_index != *expected => {
-            return Ok(Err(format!("failed to set {}, index is stale", describe_row(row))));
+            let what = format!("failed to set {}, index is stale", describe_row(row));
+            return Ok(Err(OpFailure(TxnFailureCause::StaleIndex, what)));
         }
         CatalogVerb::DeleteCas(expected) if current_index != *expected || current_index == 0 => {
-            return Ok(Err(format!("failed to delete {}, index is stale", describe_row(row))));
+            let what = format!("failed to delete {}, index is stale", describe_row(row));
+            return Ok(Err(OpFailure(TxnFailureCause::StaleIndex, what)));
         }
         CatalogVerb::Delete | CatalogVerb::DeleteCas(_) => {
             match row {
@@ -163,7 +170,11 @@ fn apply_catalog_op(
 }
 
 /// Validates a row by the rules of a registration that has only this row, and writes it. The error gives the reason for a refusal.
-fn put_catalog_row(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<(), String>, StateError> {
+fn put_catalog_row(
+    w: &mut Writes<'_>,
+    index: Index,
+    row: &CatalogRow<'_>,
+) -> Result<Result<(), OpFailure>, StateError> {
     let mut registration = Registration::default();
     match row {
         CatalogRow::Node(node) => registration.node = node.clone(),
@@ -177,20 +188,22 @@ fn put_catalog_row(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Re
         }
     }
     if let Some(why) = invalid_reason(&registration) {
-        return Ok(Err(why));
+        return Ok(Err(why.into()));
     }
     if !matches!(row, CatalogRow::Node(_))
         && w.tables.at(NODES).get(&w.txn, &rows::key(&[registration.node.name]))?.is_none()
     {
-        return Ok(Err("Missing node registration".to_owned()));
+        return Ok(Err("Missing node registration".to_owned().into()));
     }
     if let Some(why) = capacity_refusal(w, &registration)? {
-        return Ok(Err(why));
+        return Ok(Err(why.into()));
     }
     match row {
-        CatalogRow::Node(node) => put_node(w, index, node),
+        CatalogRow::Node(node) => Ok(put_node(w, index, node)?.map_err(OpFailure::from)),
         CatalogRow::Service { node, service } => put_service(w, index, node, service).map(Ok),
-        CatalogRow::Check(check) => put_check(w, index, check),
+        CatalogRow::Check(check) => {
+            Ok(put_check(w, index, check)?.map_err(|what| OpFailure(TxnFailureCause::CheckRefused, what)))
+        }
     }
 }
 

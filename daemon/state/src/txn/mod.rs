@@ -18,9 +18,8 @@ use crate::proposal::{ChangeScope, ChangedRows, LogCommand};
 use crate::quoted::quoted;
 use crate::rows::ROW_BYTES_MAX;
 use crate::schema::{KV, Tables};
-use crate::version::VERSION_MIN;
 use crate::writes::Writes;
-use crate::{Index, KvWrite, NotApplied, Outcome, Proposal, StateError, TxnFailure, TxnResult, View};
+use crate::{Index, KvWrite, NotApplied, Outcome, Proposal, StateError, TxnFailure, TxnFailureCause, TxnResult, View};
 use heed::RoTxn;
 use results::{ResultCollector, entry_bytes};
 
@@ -36,12 +35,7 @@ impl Proposal for Vec<TxnOp<'_>> {
     type Outcome = TxnOutcome;
     const COMMAND_TAG: Option<u8> = Some(2);
     const METRIC_LABELS: &'static [&'static str] = &["txn"];
-    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
-
-    fn cluster_version_min(&self) -> u32 {
-        self.iter().map(TxnOp::cluster_version_min).fold(VERSION_MIN, u32::max)
-    }
 
     fn convert_outcome(reply: Outcome) -> Result<TxnOutcome, NotApplied> {
         if let Outcome::Txn(result) = reply { Ok(result) } else { Err(reply.into()) }
@@ -148,16 +142,31 @@ fn dry_run_failures<'t>(
     let mut run = DryRun::new(*tables, txn, index, ops.iter().filter_map(TxnOp::condition_key));
     let mut failures = Vec::new();
     for (n, op) in (0..).zip(ops) {
-        if let Some(what) = op_failure_reason(&mut run, op)? {
-            failures.push(TxnFailure { op_index: n, what });
+        if let Some(failure) = op_failure_reason(&mut run, op)? {
+            failures.push(failure.at(n));
         }
     }
     Ok(failures)
 }
 
+/// Why an operation has failed: a [`TxnFailure`] without its position.
+struct OpFailure(TxnFailureCause, String);
+
+impl OpFailure {
+    fn at(self, op_index: u32) -> TxnFailure {
+        TxnFailure { op_index, what: self.1, cause: self.0 }
+    }
+}
+
+impl From<String> for OpFailure {
+    fn from(what: String) -> OpFailure {
+        OpFailure(TxnFailureCause::Other, what)
+    }
+}
+
 /// Returns the reason why an operation fails; `None`: it succeeds.
-fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, StateError> {
-    Ok(match *op {
+fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<OpFailure>, StateError> {
+    let what = match *op {
         TxnOp::Write(ref write) => match (run.simulate_write(write)?, write) {
             (true, _) => None,
             (false, KvWrite::DeleteCas { key, .. }) => {
@@ -192,7 +201,9 @@ fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<
         },
         TxnOp::Catalog(ref op) => apply_with_rollback::not_found_reason(run.tables(), op)?,
         TxnOp::Lock(_) => unreachable!("it is a step of its own"),
-    })
+    };
+    let cause = if let TxnOp::Write(_) = op { TxnFailureCause::StaleIndex } else { TxnFailureCause::Other };
+    Ok(what.map(|what| OpFailure(cause, what)))
 }
 
 impl View {
@@ -212,7 +223,7 @@ impl View {
         let writes = (0..).zip(ops).filter(|(_, op)| op.is_write());
         let what = "a transaction that only reads cannot write";
         let writes: Vec<TxnFailure> =
-            writes.map(|(op_index, _)| TxnFailure { op_index, what: what.to_owned() }).collect();
+            writes.map(|(op_index, _)| TxnFailure::other(op_index, what.to_owned())).collect();
         if !writes.is_empty() {
             return Ok(writes);
         }

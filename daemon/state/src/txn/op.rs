@@ -1,10 +1,9 @@
 //! The operations of a transaction.
 
-use crate::catalog::{CatalogOp, CatalogRow, CatalogVerb};
+use crate::catalog::{CatalogOp, CatalogVerb};
 use crate::fields::variants;
 use crate::kv::{self, KvWrite};
 use crate::lock::LockWrite;
-use crate::version::{VERSION_MIN, VERSION_OF_SESSIONS};
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,16 +43,6 @@ impl TxnOp<'_> {
             | TxnOp::GetTree { .. }
             | TxnOp::CheckIndex { .. }
             | TxnOp::CheckNotExists { .. } => false,
-        }
-    }
-
-    /// Returns the first cluster version that has this operation.
-    pub(super) fn cluster_version_min(&self) -> u32 {
-        match self {
-            TxnOp::Catalog(CatalogOp { row: CatalogRow::Node(node), .. }) => node.cluster_version_min(),
-            TxnOp::Catalog(CatalogOp { row: CatalogRow::Service { service, .. }, .. }) => service.cluster_version_min(),
-            other if other.is_non_kv() => VERSION_OF_SESSIONS,
-            _about_keys => VERSION_MIN,
         }
     }
 

@@ -4,7 +4,7 @@ use crate::common::TestStore;
 use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command,
     EnableAcl, FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT_POLICY_ID, NodeIdentity, Outcome, Proposal,
-    ResolvedToken, Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group, lacks_acl_check,
+    ResolvedToken, Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group,
 };
 use std::cell::Cell;
 
@@ -208,14 +208,11 @@ fn a_command_authorized_before_access_control_was_enabled_is_not_applied() {
     let log = Log::new();
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
     let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
-    let (mut judged, mut plain, mut group) = (Vec::new(), Vec::new(), Vec::new());
+    let mut judged = Vec::new();
     AclChecked { known_revocation_index, basis: None, attribution: None, proposal: &write }.encode(&mut judged);
-    write.encode(&mut plain);
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Written(true));
     log.change(AclWrite::Mode(AclMode::Watch));
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Outdated);
-    Command::Group(vec![&judged, &plain]).encode(&mut group);
-    assert_eq!([&judged, &plain, &group].map(|command| lacks_acl_check(command)), [false, true, true]);
 }
 
 #[test]

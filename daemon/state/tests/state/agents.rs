@@ -3,9 +3,8 @@
 use crate::common::TestStore;
 use konsul_state::{
     CatalogWrite, Changes, Check, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
-    JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Locality, Node, Outcome, Proposal,
-    Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION,
-    WatchKind,
+    JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Node, Outcome, Registration,
+    RemoveAgent, Service, UseJoinToken, WatchKind,
 };
 use std::cell::Cell;
 
@@ -171,14 +170,12 @@ fn a_non_expiring_token_marks_its_hosts_as_autoscaled() {
 }
 
 #[test]
-fn only_agent_tokens_allow_unlimited_uses_and_they_need_the_newer_version() {
+fn only_agent_tokens_allow_unlimited_uses() {
     let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     for (role, uses_max) in [(JoinRole::Voter, JOIN_TOKEN_USES_UNLIMITED), (JoinRole::Agent, JOIN_TOKEN_USES_MAX + 1)] {
         let create = CreateJoinToken { id: *b"bbbbbbbb", ..token(role, uses_max) };
         assert!(matches!(log.apply(&Command::CreateJoinToken(create)).0, Outcome::Refused(_)), "{role:?} {uses_max}");
     }
-    let since = [JoinRole::Voter, JoinRole::Agent].map(|role| token(role, 1).cluster_version_min());
-    assert_eq!(since, [VERSION_MIN, VERSION_OF_AGENTS]);
 }
 
 #[test]
@@ -210,37 +207,6 @@ fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
         assert_eq!(rows.subset(services, checks).unwrap(), expected, "{services:?} {checks:?}");
     }
     crate::mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
-}
-
-#[test]
-fn added_fields_need_cluster_version_5_and_can_be_left_out_for_an_older_agent() {
-    let plain = Registration {
-        node: Node { name: "web7", ..Node::default() },
-        service: Some(Service { id: "web", name: "web", ..Service::default() }),
-        ..Registration::default()
-    };
-    let rows_and_version = |registration: Registration<'_>| {
-        let (log, write) = (Log::new(1), CatalogWrite::Register(registration));
-        let version = write.cluster_version_min();
-        log.apply(&Command::Catalog(write));
-        (log.host("web7"), version)
-    };
-    let (plain_rows, version) = rows_and_version(plain.clone());
-    assert!(version < VERSION_OF_CLIENT_ISOLATION);
-    let locality = Locality { region: "eu", zone: "" };
-    let with_service = |change: &dyn Fn(Service<'static>) -> Service<'static>| Registration {
-        service: plain.service.clone().map(change),
-        ..plain.clone()
-    };
-    for newer in [
-        Registration { node: Node { locality, ..plain.node.clone() }, ..plain.clone() },
-        with_service(&|service| Service { locality, ..service }),
-        with_service(&|service| Service { socket_path: "/run/web", ..service }),
-    ] {
-        let (rows, version) = rows_and_version(newer);
-        assert!(rows != plain_rows && version == VERSION_OF_CLIENT_ISOLATION);
-        assert_eq!(rows.without_added_fields().unwrap(), plain_rows);
-    }
 }
 
 /// Agents and servers of different versions exchange these bytes.

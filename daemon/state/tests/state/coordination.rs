@@ -5,8 +5,8 @@ use konsul_state::{
     CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command,
     CommandTimes, Deregistration, EVENTS_MAX, Event, ExpireSessions, FormCluster, HostRows, Index, KvWrite, LockWrite,
     Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Registration, Service, Session, SessionBehavior,
-    SessionChange, SessionEndReason, SessionWrite, TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind,
-    prepend_times,
+    SessionChange, SessionEndReason, SessionWrite, TxnFailure, TxnFailureCause, TxnOp, TxnResult, VERSION_OF_SESSIONS,
+    View, WatchKind, prepend_times,
 };
 use std::cell::Cell;
 
@@ -339,7 +339,7 @@ fn a_transaction_with_locks_and_services_is_atomic() {
     let before = log.view().digest().unwrap();
     let failures = txn(&log, vec![lock(A), set(b"x"), add("db"), lock(B), set(b"y")]).unwrap_err();
     let what = "failed to lock key \"k\", lock is already held".to_owned();
-    assert_eq!(failures, [TxnFailure { op_index: 3, what }]);
+    assert_eq!(failures, [TxnFailure { op_index: 3, what, cause: TxnFailureCause::LockHeld }]);
     let after = log.view();
     assert!(after.kv_get(b"x").unwrap().0.is_none() && after.instances("db").unwrap().is_empty());
     assert_eq!(after.digest().unwrap(), before, "nothing is left of it");

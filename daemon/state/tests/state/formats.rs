@@ -390,7 +390,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         create_index: 200,
         modify_index: 300,
     });
-    let failure = TxnFailure { op_index: 63, what: "key \"a\" doesn't exist".to_owned() };
+    let failure = TxnFailure::other(63, "key \"a\" doesn't exist".to_owned());
     vec![
         ("none", Outcome::None),
         ("written", Outcome::Written(true)),

@@ -169,6 +169,7 @@ fn outcome_lines(outcome: &Outcome) -> String {
         Outcome::Admitted { node_id } => format!("node {node_id}"),
         Outcome::Restored { entries } => format!("{entries} entries"),
         Outcome::Refused(why) => format!("refused: {why}"),
+        Outcome::NotUndoable(obstacle) => format!("not undoable: {obstacle}"),
         Outcome::Outdated => "judged too early".to_owned(),
         Outcome::JoinTokenUsed(Ok(role)) => format!("joins as {}", role.api_name()),
         Outcome::JoinTokenUsed(Err(refusal)) => format!("may not join: {refusal}"),

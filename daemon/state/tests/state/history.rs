@@ -286,7 +286,7 @@ fn a_tree_deletion_is_recorded_completely_or_not_at_all() {
     assert_eq!(refused, Outcome::Written(true), "half of the units are reserved for it");
     assert_eq!(log.change_count(), 12_000);
     fill("more/", 9_000);
-    assert!(matches!(delete(b"more/", KeepHistory::Required), Outcome::Refused(_)));
+    assert!(matches!(delete(b"more/", KeepHistory::Required), Outcome::NotUndoable(_)));
     assert_eq!(delete(b"more/", KeepHistory::BestEffort), Outcome::Written(true));
     assert_eq!(log.change_count(), 12_000);
     log.wait(100_000);
@@ -320,7 +320,7 @@ fn an_undoable_write_is_recorded_without_coalescing_or_refused() {
     assert_eq!(log.propose(ALICE, KeepHistory::Required, &set(b"2")), Outcome::Written(true));
     assert_eq!(log.history("a")[0], ended(ChangeKind::Changed, "1"));
     log.forget("a", false, Some(false));
-    assert!(matches!(log.propose(ALICE, KeepHistory::Required, &set(b"3")), Outcome::Refused(_)));
+    assert!(matches!(log.propose(ALICE, KeepHistory::Required, &set(b"3")), Outcome::NotUndoable(_)));
     assert_eq!(log.store.store.view().unwrap().kv_get(b"a").unwrap().0.unwrap().value, b"2");
 }
 

@@ -5,7 +5,7 @@ use crate::coordination::{A, B, Log, two_sessions, web_on};
 use konsul_state::{
     CatalogWrite, Command, Deregistration, EndSessionsAndRestore, Index, KvWrite, LockWrite, Outcome, Proposal, Record,
     RecordLoader, Restore, Session, SessionChange, SessionEndReason, SessionWrite, StagedEntry, StateError,
-    VERSION_OF_LINKS, View, divide_group, lacks_acl_check,
+    VERSION_OF_LINKS, View, divide_group,
 };
 use std::cell::Cell;
 
@@ -79,7 +79,6 @@ fn a_restore_ends_lock_holding_sessions_in_the_same_entry_and_keeps_their_lock_d
     let mut command = Vec::new();
     EndSessionsAndRestore { session_ids: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
     assert!(divide_group(&command).is_none(), "no other command may come between");
-    assert!(!lacks_acl_check(&command), "a leader with access control accepts it");
     let (outcome, changes) = log.apply(&Command::decode(&command).unwrap());
     assert_eq!(EndSessionsAndRestore::convert_outcome(outcome), Ok(0));
     assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEndReason::DestroyedByClient }]);

@@ -3,8 +3,8 @@
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Outcome, RecordLoader,
-    Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, UpgradeCluster,
-    VERSION_OF_KEY_SWITCH, View,
+    Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnFailureCause, TxnOp, TxnOutcome, TxnResult,
+    UpgradeCluster, VERSION_OF_KEY_SWITCH, View,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -182,7 +182,8 @@ impl Model {
         let (mut entries, mut failures) = (Vec::new(), Vec::new());
         for (n, op) in (0..).zip(ops) {
             let failure = self.txn_op(index, op, &mut entries);
-            failures.extend(failure.map(|what| TxnFailure { op_index: n, what }));
+            let cause = if let TxnOp::Write(_) = op { TxnFailureCause::StaleIndex } else { TxnFailureCause::Other };
+            failures.extend(failure.map(|what| TxnFailure { op_index: n, what, cause }));
         }
         if failures.is_empty() {
             return Ok(entries);

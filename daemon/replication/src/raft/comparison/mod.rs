@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::number::to_u64;
 use konsul_api::time::millis;
-use konsul_state::{CheckPoint, Digest, Index, Proposal, VERSION_OF_CHECK_POINTS};
+use konsul_state::{CheckPoint, Digest, Index, Proposal};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -43,11 +43,6 @@ const COLLECT_DIGESTS_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum CompareError {
     #[error("no cluster leader, so states cannot be compared; see `konsulctl cluster status`")]
     NoLeader,
-    #[error(
-        "the cluster is at version {version}, states can be compared from version {VERSION_OF_CHECK_POINTS} on; see \
-         `konsulctl upgrade status`"
-    )]
-    ClusterVersionTooOld { version: u32 },
     #[error("the check point was not written: {0}")]
     WriteCheckPoint(NotCommitted),
     #[error("{0}")]
@@ -112,7 +107,6 @@ impl StateComparer {
 
     /// Compares the states of all members now. This works on every node. Without a leader it waits for one, as writes do.
     pub async fn compare(&self) -> Result<ComparisonResult, CompareError> {
-        self.check_cluster_version()?;
         let started = Instant::now();
         loop {
             match self.try_compare().await {
@@ -138,12 +132,6 @@ impl StateComparer {
         }
     }
 
-    /// Returns an error if the cluster version does not support check points.
-    fn check_cluster_version(&self) -> Result<(), CompareError> {
-        let version = self.replica.cluster_version().map_err(|error| CompareError::Failed(error.to_string()))?;
-        if version < VERSION_OF_CHECK_POINTS { Err(CompareError::ClusterVersionTooOld { version }) } else { Ok(()) }
-    }
-
     /// Compares the states at the request of another member, as the leader.
     pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<ComparisonResult, NotComparedReason>> {
         match self.compare_as_leader().await {
@@ -161,9 +149,6 @@ impl StateComparer {
     /// Asks every member for its report, as the leader, and updates the record of which members are fenced. Returns whether a fenced member
     /// is waiting for a comparison.
     pub async fn any_member_needs_fence_recheck(&self) -> bool {
-        if self.replica.cluster_version().is_ok_and(|version| version < VERSION_OF_CHECK_POINTS) {
-            return false;
-        }
         let members = self.replica.status().members;
         let requested =
             members.iter().map(|member| async move { (member.peer.id, self.fetch_report(&member.peer).await.ok()) });
@@ -194,7 +179,6 @@ impl StateComparer {
     /// Writes a check point, collects the digests of all members at it, and sends them the digest of the majority, if there is one.
     async fn compare_as_leader(&self) -> Result<ComparisonResult, CompareError> {
         let _running = self.runs.run_lock.lock().await;
-        self.check_cluster_version()?;
         let index = self.write_check_point().await?;
         let mut polled = self.collect_digests(index).await;
         let agreed = majority_digest(&polled);
@@ -217,10 +201,6 @@ impl StateComparer {
     }
 
     async fn write_check_point(&self) -> Result<Index, CompareError> {
-        debug_assert!(
-            self.replica.cluster_version().ok().is_none_or(|version| version >= VERSION_OF_CHECK_POINTS),
-            "the leader writes nothing that is newer than the cluster version"
-        );
         let mut encoded = Vec::new();
         CheckPoint.encode(&mut encoded);
         // This bypasses the checks for client writes: a leader that is the only voter and fenced must be able to compare itself.

@@ -15,7 +15,6 @@ mod learners;
 mod removal_guard;
 mod report;
 mod request;
-mod restore_space;
 mod transfer;
 mod voter_disks;
 
@@ -25,7 +24,6 @@ pub use handover::LeaderFault;
 pub(super) use handover::is_leader_unreachable;
 pub use leader_changes::{Change, ChangeError, LogPosition, ObservedMember, ObservedMembership};
 pub use learners::RecordWriteError;
-pub(super) use restore_space::own_restore_space;
 pub use transfer::TransferError;
 pub(super) use transfer::begin_transfer;
 pub(super) use voter_disks::fetch_report_for_peer;

@@ -138,7 +138,7 @@ impl Membership {
                 }
                 Some(Ok(Err(error))) => return Err(error),
                 Some(Err(PeerRefusal::UnreadableRequest(why))) => {
-                    let why = format!("the leader does not support the request, and may run an older version: {why}");
+                    let why = format!("the leader does not support the request: {why}; see `konsulctl upgrade status`");
                     return Err(MembershipError::Failed { why });
                 }
                 // No leader has answered, so the request is repeated.

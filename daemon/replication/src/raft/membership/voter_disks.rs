@@ -155,11 +155,6 @@ impl MemberDiskMonitor {
         self.state_full_message().is_some()
     }
 
-    /// Returns what an operator has to do, if too few voters have space to finish a restore of this many entries.
-    pub async fn shortage_for_restore(&self, entries: u64) -> Option<String> {
-        super::restore_space::shortage_of_voters(&self.replica, entries).await
-    }
-
     /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
     pub fn has_space_for_key_history(&self) -> bool {
         let space = &self.replica.space;

@@ -21,7 +21,7 @@ pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
 pub(super) use response::{
     EncodedAutopilotReport, IsFenced, IsReached, LastVote, MemberServiceResponse, PeerAddresses, PeerRefusal,
-    PeerResponse, PeerResult, RemainingTtls, RestoreSpace, SessionRenewed, TransferStarted,
+    PeerResponse, PeerResult, RemainingTtls, SessionRenewed, TransferStarted,
 };
 
 use super::consistency::Consistency;
@@ -63,8 +63,6 @@ pub(super) enum Request<'a> {
     RelayMemberReport { id: u64 },
     /// Asks a node to probe another member over a new connection.
     ProbeMember { id: u64 },
-    /// Asks a node whether it has space to finish a restore.
-    RestoreSpace,
     /// Sends the digest that a majority of the voters holds at a check point.
     MajorityDigest { majority: MajorityDigest },
     /// Compares the states of all members now.
@@ -144,7 +142,6 @@ impl<'a> Request<'a> {
             Request::PeerAddresses => out.u8(28),
             Request::RelayMemberReport { id } => put_kind_and_id(&mut out, 29, *id),
             Request::ProbeMember { id } => put_kind_and_id(&mut out, 30, *id),
-            Request::RestoreSpace => out.u8(31),
             Request::MemberService { request } => put_kind_and_rest(&mut out, 3, request),
         }
         out.into_vec()
@@ -184,7 +181,6 @@ impl<'a> Request<'a> {
             28 => Ok(Request::PeerAddresses),
             29 => Ok(Request::RelayMemberReport { id: from.u64("node id")? }),
             30 => Ok(Request::ProbeMember { id: from.u64("node id")? }),
-            31 => Ok(Request::RestoreSpace),
             found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known_max: 31 }),
         }
     }

@@ -102,14 +102,6 @@ pub(in crate::raft) struct IsFenced(pub(in crate::raft) bool);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct IsReached(pub(in crate::raft) bool);
 
-/// Whether the answering node has space to copy what it has staged for a restore.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct RestoreSpace {
-    pub(in crate::raft) staged_entries: u64,
-    /// The advice for an operator, if the node lacks space.
-    pub(in crate::raft) shortage: Option<String>,
-}
-
 /// The leader that the answering node last voted for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct LastVote(pub(in crate::raft) Option<LeaderId>);
@@ -180,19 +172,6 @@ impl_response!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| fr
 impl_response!(27, RemainingTtls, put_remaining_ttls, read_remaining_ttls);
 impl_response!(28, PeerAddresses, put_addresses, read_addresses);
 impl_response!(29, IsReached, |reached, out| out.bool(reached.0), |from| from.bool("reached").map(IsReached));
-impl_response!(30, RestoreSpace, put_restore_space, read_restore_space);
-
-fn put_restore_space(space: &RestoreSpace, out: &mut Writer) {
-    out.u64(space.staged_entries);
-    konsul_state::Encode::put(&space.shortage, out);
-}
-
-fn read_restore_space(from: &mut Reader<'_>) -> Result<RestoreSpace, DecodeError> {
-    Ok(RestoreSpace {
-        staged_entries: from.u64("staged entries")?,
-        shortage: konsul_state::Decode::get(from, "shortage")?,
-    })
-}
 
 fn read_remaining_bytes(from: &mut Reader<'_>) -> Bytes {
     Bytes::copy_from_slice(from.rest())

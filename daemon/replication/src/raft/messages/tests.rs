@@ -45,7 +45,6 @@ fn membership_requests_have_a_stable_encoding() {
         (Request::PeerAddresses, "011c"),
         (Request::RelayMemberReport { id: 3 }, "011d03"),
         (Request::ProbeMember { id: 3 }, "011e03"),
-        (Request::RestoreSpace, "011f"),
     ];
     for (request, bytes) in table {
         let encoded = request.encode();
@@ -146,7 +145,6 @@ fn comparison_messages_have_a_stable_encoding() {
         &format!("01140131010200 00 {disk_and_progress} 01 0173 0174 0163 01"),
     );
     assert_encoding(IsFenced(true), "011501");
-    assert_encoding(RestoreSpace { staged_entries: 3, shortage: Some("w".to_owned()) }, "011e03 010177");
     assert_encoding(PeerAddresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
     assert_encoding(comparison, &format!("0116ac0205 01{digest} 02 0301630101{other}01 030164010001 7700"));
     assert_encoding(NotComparedReason("w".into()), "01170177");

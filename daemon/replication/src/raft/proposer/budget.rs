@@ -70,7 +70,7 @@ impl InFlightBudget {
     /// Reserves the memory of a command that does not wait for a window.
     pub(super) fn reserve(&self, bytes: usize) -> Result<BudgetReservation, NotCommitted> {
         let add = |before: usize| Some(before + bytes).filter(|sum| *sum <= self.bytes_max);
-        let added = self.in_flight_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let added = self.in_flight_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         added.map_err(|before| busy_error(before, self.bytes_max))?;
         Ok(BudgetReservation { total_in_flight_bytes: Arc::clone(&self.in_flight_bytes), bytes, window_permit: None })
     }

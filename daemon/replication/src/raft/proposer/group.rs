@@ -17,7 +17,7 @@ use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
-use konsul_state::{Command, Outcome, groupable_commands, grows_state, lacks_acl_check};
+use konsul_state::{Command, Outcome, groupable_commands, grows_state};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -92,10 +92,6 @@ impl Submission {
         pace: ClientPace,
     ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), BudgetReservation> {
         let Some(commands) = groupable_commands(command) else { return Err(share) };
-        // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
-        if lacks_acl_check(command) {
-            return Err(share);
-        }
         let is_one_large_command = commands.len() <= 1 && command.len() > GROUPABLE_BYTES_MAX;
         if is_one_large_command {
             return Err(share);

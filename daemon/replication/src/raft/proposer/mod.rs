@@ -18,7 +18,6 @@ use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::peer::CallError;
 use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
 use crate::requester::Requester;
-use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
 use attempt::{committed_result, failure_label};
 use budget::{BudgetReservation, GROUPABLE_BYTES_MAX, InFlightBudget};
@@ -28,8 +27,7 @@ use group::{CommandGrouper, GROUPED_BYTES_MAX, Submission};
 use group_writer::GroupWriter;
 use konsul_api::time::millis;
 use konsul_state::{
-    AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, VERSION_OF_CLIENT_PACE, divide_group, grows_state,
-    lacks_acl_check,
+    GroupPart, NotApplied, Outcome, Proposal, VERSION_MIN, VERSION_OF_SAFE_DEFAULTS, divide_group, grows_state,
 };
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::raft::WriteOption;
@@ -136,10 +134,7 @@ impl Proposer {
         if version >= since {
             return Ok(());
         }
-        Err(NotApplied::Refused(format!(
-            "the cluster is at version {version}, and this needs version {since}: upgrade every node, then run `konsulctl \
-             upgrade finalize`"
-        )))
+        Err(NotApplied::VersionTooOld { current: version, needed: since })
     }
 
     /// Writes on this node, and only while it leads this term. This is for commands that another leader must not carry out.
@@ -335,17 +330,15 @@ impl Proposer {
 
     /// Returns the content of a log entry for a command that is accepted now.
     fn payload(&self, command: &[u8]) -> LogPayload {
-        let entry = self.replica.state().cluster_clock().stamped_entry(command);
-        LogPayload(entry.map_or_else(|| Bytes::copy_from_slice(command), Bytes::from))
+        LogPayload(Bytes::from(self.replica.state().cluster_clock().stamped_entry(command)))
     }
 
     /// Sends the command to the leader, which is another node.
     async fn propose_via_leader(&self, command: &Bytes, part_of: &[Parent], pace: ClientPace) -> AttemptResult {
         let Some(leader) = self.replica.claimed_leader() else { return AttemptResult::NotAppended };
-        let knows_pace = self.replica.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_PACE;
         let untraced = match pace {
-            ClientPace::Independent if knows_pace => Request::ProposeIndependent { command },
-            ClientPace::Independent | ClientPace::Prompt => Request::Propose { command },
+            ClientPace::Independent => Request::ProposeIndependent { command },
+            ClientPace::Prompt => Request::Propose { command },
         };
         if part_of.is_empty() {
             return self.forward(&leader, untraced).await;
@@ -364,6 +357,8 @@ impl Proposer {
     /// Sends a request with a command to the leader.
     async fn forward(&self, leader: &Peer, request: Request<'_>) -> AttemptResult {
         let request = Bytes::from(request.encode());
+        // Read before the request is sent: if the cluster has a newer version by now, the leader knows that when it answers.
+        let is_version_7 = self.is_version_7();
         let started = Instant::now();
         // The leader has its own time limit. This one only covers a connection that went silent.
         let limit = self.replica.settings.propose_timeout + self.replica.settings.propose_timeout / 2;
@@ -384,6 +379,9 @@ impl Proposer {
             Err(CallError::NoResponse { .. }) => return AttemptResult::Done(Err(unknown())),
         };
         match PeerResult::<Result<Committed, NotCommitted>>::decode(&response) {
+            Ok(Ok(Ok(Committed { index, outcome }))) if is_version_7 => {
+                AttemptResult::Done(Ok(Committed { index, outcome: Outcome::from_version_7(outcome) }))
+            }
             Ok(Ok(result)) => AttemptResult::Done(result),
             Ok(Err(PeerRefusal::NotLeader)) => AttemptResult::NotAppended,
             Ok(Err(PeerRefusal::UnreadableRequest(why))) => {
@@ -433,34 +431,22 @@ impl Proposer {
         } else {
             self.queue.budget.admit(command.len(), &self.replica).await
         };
-        if let Err(error) = self.check_acl_not_bypassed(&command) {
-            return Ok(Err(error));
-        }
         let share = match share {
             Ok(share) => share,
             Err(error) => return Ok(Err(error)),
         };
         match self.propose_forwarded(&command, share, part_of, pace).await {
+            AttemptResult::Done(Ok(Committed { index, outcome })) if self.is_version_7() => {
+                Ok(Ok(Committed { index, outcome: outcome.into_version_7() }))
+            }
             AttemptResult::Done(result) => Ok(result),
             AttemptResult::NotAppended => Err(PeerRefusal::NotLeader),
         }
     }
 
-    /// Refuses changes that a follower accepted because it does not know yet that access control is on. Only followers of an earlier
-    /// release send them.
-    fn check_acl_not_bypassed(&self, command: &[u8]) -> Result<(), NotCommitted> {
-        let state = self.replica.state();
-        if state.acl_enforcement() != AclEnforcement::On || !lacks_acl_check(command) {
-            return Ok(());
-        }
-        // The cached `On` also stands for watch mode and for a node without a state, so the exact mode is read.
-        match state.view().and_then(|view| view.acl_mode()) {
-            Ok(AclMode::Off | AclMode::Watch) => Ok(()),
-            Ok(AclMode::On) | Err(_) => {
-                let reason = "access control was switched on at the same time; nothing was changed, try again";
-                Err(NotCommitted::ReadOnly { reason: reason.to_owned() })
-            }
-        }
+    /// Returns whether members exchange outcomes in the format of cluster version 7.
+    fn is_version_7(&self) -> bool {
+        self.replica.state().cluster_clock().cluster_version() < VERSION_OF_SAFE_DEFAULTS
     }
 
     /// Writes the command in a group with the commands that wait at the same time.

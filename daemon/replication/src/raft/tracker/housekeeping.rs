@@ -5,7 +5,6 @@ use super::gauges::Gauges;
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::TypeConfig;
 use crate::storage::StorageUsage;
-use konsul_state::VERSION_OF_QUORUM_LOSS_FLAG;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
@@ -42,10 +41,7 @@ impl Housekeeper {
             rounds += 1;
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
             let lacks_quorum = self.replica.leads_without_quorum();
-            if lacks_quorum
-                && lacked_quorum_last_round
-                && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_QUORUM_LOSS_FLAG)
-            {
+            if lacks_quorum && lacked_quorum_last_round {
                 self.replica.pool.set_quorum_status(LeaderQuorumStatus::CutOff);
             }
             lacked_quorum_last_round = lacks_quorum;

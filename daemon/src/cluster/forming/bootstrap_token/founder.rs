@@ -66,7 +66,7 @@ pub async fn until_complete(consensus: &Consensus, state: &BootstrapState, repor
 }
 
 /// Marks the cluster as complete if it has its voters. Returns the reason to wait, or `None` if there is nothing to wait for. Any member
-/// does this, because the leader may run 1.0.0.
+/// does this, because each one waits for it.
 async fn try_complete(consensus: &Consensus) -> Result<Option<String>, OriginError> {
     let Some((origin, index)) = Origin::read(&consensus.state().view()?)? else { return Ok(None) };
     if origin.awaited_voters == 0 {

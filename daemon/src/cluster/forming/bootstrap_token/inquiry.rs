@@ -1,9 +1,8 @@
 //! The request with which a node asks a contact point what it knows about a bootstrap token.
 //!
-//! An inquiry is a request to join without a certificate signing request. So it admits no node, all contact points can be asked at once, and
-//! nodes of 1.0.0 understand it.
+//! An inquiry is a request to join without a certificate signing request. So it admits no node, and all contact points can be asked at once.
 
-use super::election::{Contact, NodeKey, NodeReport, OldNode};
+use super::election::{Contact, NodeReport};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::enrol::{self, EnrolRequest, EnrolResponse, RefusalCode, ReportedLinkOrigin, Response};
 use crate::cluster::new_node::NewNodeConfig;
@@ -11,13 +10,14 @@ use crate::cluster::token::Token;
 use crate::raft::SupportedVersions;
 use crate::telemetry::chain;
 use crate::tls::TlsCredentials;
+use konsul_api::upgrade::TOO_OLD_TEXT;
 use konsul_state::{Decode as _, Reader, variants};
 use std::time::Duration;
 
 /// A node answers from memory, so this is mostly the time for the connection.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The response of a node of this version. Its numbers continue those of [`EnrolResponse`].
+/// The response to an inquiry. Its numbers continue those of [`EnrolResponse`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum InquiryResponse {
     Waiting(NodeReport),
@@ -34,8 +34,6 @@ pub(super) struct Inquiry {
     token: Token,
     body: Vec<u8>,
     files: Option<TlsCredentials>,
-    /// The term of this node, if it is a candidate. It then asks nodes of 1.0.0 for their promise.
-    candidate_term: Option<u64>,
 }
 
 pub(super) fn is_inquiry(request: &EnrolRequest) -> bool {
@@ -43,31 +41,31 @@ pub(super) fn is_inquiry(request: &EnrolRequest) -> bool {
 }
 
 impl Inquiry {
-    pub(super) fn new(token: &Token, me: &NewNodeConfig, rpc_address: &str, candidate_term: Option<u64>) -> Inquiry {
+    pub(super) fn new(token: &Token, me: &NewNodeConfig, rpc_address: &str) -> Inquiry {
         let request = EnrolRequest {
             token_id: token.id().bytes(),
             name: me.name.clone(),
             rpc_address: rpc_address.to_owned(),
             http_url: me.http_url.clone(),
-            wants_to_form_cluster: candidate_term.is_some(),
+            wants_to_form_cluster: false,
             csr: Vec::new(),
             versions: SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
             link: ReportedLinkOrigin(None),
         };
-        Inquiry { token: token.clone(), body: request.encode(), files: me.files(), candidate_term }
+        Inquiry { token: token.clone(), body: request.encode(), files: me.files() }
     }
 
     pub(super) async fn send(&self, address: &str) -> Contact {
         match enrol::send(&self.token, address, &self.body, self.files.as_ref(), RESPONSE_TIMEOUT).await {
-            Ok(response) => self.interpret(&response),
+            Ok(response) => Inquiry::interpret(&response),
             Err(error) => Contact::Silent(chain(&error)),
         }
     }
 
     /// Returns what a response says about the node that sent it. A waiting node takes part in the election only if it proves the token. A
     /// member needs no proof, because it may have deleted the token, and a false claim can only keep a cluster from forming.
-    fn interpret(&self, response: &Response) -> Contact {
+    fn interpret(response: &Response) -> Contact {
         match InquiryResponse::get(&mut Reader::new(&response.body), "response to an inquiry") {
             Ok(InquiryResponse::Waiting(report)) if response.is_proven => Contact::Waiting(report),
             Ok(InquiryResponse::Waiting(_)) => {
@@ -78,25 +76,18 @@ impl Inquiry {
             Ok(InquiryResponse::UnknownCluster) => Contact::UnknownCluster,
             // The node may have answered the inquiry like a request to join.
             Err(_) => match EnrolResponse::decode(&response.body) {
-                Ok(decoded) => self.interpret_enrol_response(decoded, response),
+                Ok(decoded) => Inquiry::interpret_enrol_response(decoded, response),
                 Err(error) => Contact::Silent(format!("the response from {} is malformed: {error}", response.address)),
             },
         }
     }
 
-    /// Interprets a refusal, or any response of a node of 1.0.0. The arms go from the strongest evidence to the weakest: a proof of the
+    /// Interprets a response that is meant for a request to join. The arms go from the strongest evidence to the weakest: a proof of the
     /// token, a refusal that implies the token, the certificate of a member, and last the kind of response.
-    fn interpret_enrol_response(&self, decoded: EnrolResponse, response: &Response) -> Contact {
+    fn interpret_enrol_response(decoded: EnrolResponse, response: &Response) -> Contact {
         let is_member = response.server_identity.as_ref().is_some_and(|identity| identity.member.is_some());
         match decoded {
-            EnrolResponse::NotMember { allows_founding, process_id } => match process_id.0 {
-                Some(id) if response.is_proven => Contact::OldNode(OldNode {
-                    key: NodeKey(id),
-                    asked_in_term: self.candidate_term,
-                    has_promised: allows_founding,
-                }),
-                Some(_) | None => Contact::Refuses(format!("{} runs a version before 1.0.0", response.address)),
-            },
+            EnrolResponse::NotMember => Contact::Refuses(format!("{} {TOO_OLD_TEXT}", response.address)),
             // Apart from the above, only a member proves the token.
             _ if response.is_proven => Contact::TokenUsed,
             // Only a leader that lists the token gets as far as these refusals.
@@ -115,7 +106,7 @@ impl Inquiry {
 
 #[cfg(test)]
 mod tests {
-    use super::super::election::{Stance, Vote};
+    use super::super::election::{NodeKey, Stance, Vote};
     use super::*;
     use konsul_state::encoded;
 

@@ -22,7 +22,7 @@ use crate::cluster::init_or_join_requests::InitOrJoinError;
 use crate::cluster::local_address::NoAdvertiseAddress;
 use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, Contacts, JOIN_TIMEOUT, JoinParameters, RoundResults};
-use election::{Contact, Election, NodeKey, Participant, Stance, Vote};
+use election::{Contact, Election, NodeKey, Participant, Vote};
 use inquiry::Inquiry;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
@@ -147,13 +147,12 @@ impl<'a> ElectionRun<'a> {
     ) -> Result<(), NoAdvertiseAddress> {
         let toward = self.state.with_election(|election| route_target(election, &discovered));
         let own_address = self.me.advertised_address(toward)?;
-        let (vote, contacts) = self.state.with_election(|election| {
+        let contacts = self.state.with_election(|election| {
             election.set_listed_names(listed);
             election.set_addresses(own_address.clone(), discovered.into_iter().map(|(name, _)| name).collect());
-            (election.vote(), election.contacts().clone())
+            election.contacts().clone()
         });
-        let candidate_term = (vote.stance == Stance::Candidate).then_some(vote.term);
-        let inquiry = Inquiry::new(self.parameters.token, self.me, &own_address, candidate_term);
+        let inquiry = Inquiry::new(self.parameters.token, self.me, &own_address);
         for (address, contact) in contacts {
             let has_open_request = !self.asked_addresses.insert(address.clone());
             if has_open_request {
@@ -193,9 +192,8 @@ impl<'a> ElectionRun<'a> {
 /// Returns the address whose route decides which address this node advertises. A node that answers is preferred, because a stale record may
 /// lead into another network.
 fn route_target(election: &Election, discovered: &[(String, SocketAddr)]) -> Option<SocketAddr> {
-    let answering = discovered
-        .iter()
-        .filter(|(name, _)| matches!(election.contacts().get(name), Some(Contact::Waiting(_) | Contact::OldNode(_))));
+    let answering =
+        discovered.iter().filter(|(name, _)| matches!(election.contacts().get(name), Some(Contact::Waiting(_))));
     let lowest_answering = answering.map(|(_, address)| *address).min();
     let first_learned = election.learned_addresses().iter().find_map(|address| address.parse().ok());
     let first_discovered = discovered.first().map(|(_, address)| *address);

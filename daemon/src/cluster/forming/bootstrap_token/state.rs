@@ -112,14 +112,14 @@ impl BootstrapState {
             Ok(received) => received,
             Err(refusal) => return refusal,
         };
-        let EnrolRequest { rpc_address, wants_to_form_cluster, .. } = &received.request;
+        let EnrolRequest { rpc_address, .. } = &received.request;
         let Inner { file, election } = &mut *lock(&self.0);
         let is_token_used = received.token_id().is_some_and(|id| file.is_used(id));
         if is_token_used {
             if is_inquiry(&received.request) {
                 return received.respond(&encoded(&InquiryResponse::TokenUsed), None);
             }
-            // A refusal with a proof keeps a node of 1.0.0 from forming a cluster.
+            // The proof shows the client that the token has formed a cluster.
             let proven_token = own_token.filter(|token| received.proves(token));
             return received.respond(&try_later("this node cannot admit other nodes yet"), proven_token);
         }
@@ -131,8 +131,6 @@ impl BootstrapState {
             election.learn_address(rpc_address);
             return received.respond(&encoded(&InquiryResponse::Waiting(election.report())), Some(token));
         }
-        // A node of 1.0.0 gets no promise, because it would not give it back after a restart, and it would serve alone.
-        election.record_old_request(rpc_address, *wants_to_form_cluster);
         received.respond(&try_later("this node is not in a cluster yet"), None)
     }
 }
@@ -175,7 +173,7 @@ mod tests {
             name: "n2".to_owned(),
             rpc_address: "h:1".to_owned(),
             http_url: String::new(),
-            wants_to_form_cluster: true,
+            wants_to_form_cluster: false,
             csr: csr.to_vec(),
             versions: SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
@@ -208,14 +206,14 @@ mod tests {
         let me = Participant { key: NodeKey([1; 16]), name: "n1".to_owned(), node_count: 3, may_found: true };
         state.begin_election(&ours, me, Vote::default(), Vec::new());
         let inquiry = request(&ours, &TLS_EXPORTER, b"");
-        let of_old_node = request(&ours, &TLS_EXPORTER, b"csr");
+        let to_join = request(&ours, &TLS_EXPORTER, b"csr");
         assert_eq!(respond(&state, &inquiry), (waiting, true));
         let recorded = request(&ours, &[2; 32], b"");
-        for other in [&request(&token(2), &TLS_EXPORTER, b""), &recorded, &of_old_node, &b"nonsense".to_vec()] {
+        for other in [&request(&token(2), &TLS_EXPORTER, b""), &recorded, &to_join, &b"nonsense".to_vec()] {
             assert_eq!(respond(&state, other), (refused, false));
         }
         state.mark_used(ours.id()).unwrap();
         assert_eq!(respond(&state, &inquiry).0, used);
-        assert_eq!(respond(&state, &of_old_node), (refused, true), "so that it forms no cluster either");
+        assert_eq!(respond(&state, &to_join), (refused, true), "so that it forms no cluster either");
     }
 }

@@ -29,11 +29,9 @@ pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
                 round.reached_count += 1;
                 round.refusal = Some((RefusalCode::TryLater, format!("{address} refuses this node: {why}")));
             }
-            Contact::Waiting(_)
-            | Contact::OldNode(_)
-            | Contact::TokenUsed
-            | Contact::OtherCluster
-            | Contact::UnknownCluster => round.reached_count += 1,
+            Contact::Waiting(_) | Contact::TokenUsed | Contact::OtherCluster | Contact::UnknownCluster => {
+                round.reached_count += 1
+            }
         }
     }
     if round.reached_count == 0 {

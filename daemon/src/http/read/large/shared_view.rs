@@ -108,7 +108,7 @@ impl QueryThrottle {
             let end = Duration::from_nanos(end_ns).max(now) + spent.saturating_mul(THROTTLE_FACTOR);
             Some(duration_to_ns(end.min(now + THROTTLE_DELAY_MAX)))
         };
-        let _before = self.throttled_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
+        let _before = self.throttled_until.try_update(Ordering::Relaxed, Ordering::Relaxed, extend);
     }
 
     /// Returns the time before which no waiting client gets another response.

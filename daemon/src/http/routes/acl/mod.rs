@@ -26,7 +26,7 @@ use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use konsul_api::acl::{ModeRequest, PermissionCheck, Policy, Role};
-use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, VERSION_OF_CLIENT_ISOLATION, View};
+use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, View};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -343,11 +343,6 @@ async fn propose_change(
     let changed = context.client_proposer(request).propose_acl_change(write, allows).await;
     attempt.record_result(&changed);
     changed.map(|changed| changed.index)
-}
-
-/// Returns whether the cluster stores details that clients only compare with what they have written. An older one drops them.
-fn has_added_fields(context: &MemberContext) -> bool {
-    context.cluster.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
 }
 
 /// Formats an id as Consul does.

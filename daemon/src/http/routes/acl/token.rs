@@ -4,9 +4,8 @@ use super::body::{AclObjectBody as Wanted, Expiry, ImportedAuthMethod};
 use super::links;
 use super::named_object::NamedObject as _;
 use super::{
-    ListFilter, WriteKind, content_hash, current_view_if_enabled, delete_object, has_added_fields, id_in_path, id_text,
-    list_response, mode, parse_id, propose_change, read_body, read_response, token_not_found_error,
-    view_after_blocking,
+    ListFilter, WriteKind, content_hash, current_view_if_enabled, delete_object, id_in_path, id_text, list_response,
+    mode, parse_id, propose_change, read_body, read_response, token_not_found_error, view_after_blocking,
 };
 use crate::acl::accessor_of_secret;
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
@@ -310,8 +309,7 @@ async fn create_token(
         is_local: wanted.local,
         created_ms,
         expires_ms: expiration_ms(wanted.expiry, created_ms)?,
-        // An older cluster has no place for it.
-        expiry_offset: if has_added_fields(context) { wanted.expiry_offset.clone() } else { String::new() },
+        expiry_offset: wanted.expiry_offset.clone(),
         auth_method,
         create_index: 0,
     };

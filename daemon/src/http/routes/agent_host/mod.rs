@@ -15,19 +15,20 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
 use crate::raft::Consistency;
-use hyper::header::HeaderValue;
+use crate::upstream::FRAMED_DNS_REPLY_TYPE;
 use konsul_api::acl::PermissionDenial;
+use konsul_api::upgrade::TOO_OLD_TEXT;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
-        .params(&[ROWS_HASH, ROWS_VERSION, CHANGED_SINCE, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
+        .params(&[ROWS_HASH, ROWS_VERSION, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
         .params(&[PROCESS_NONCE, PROCESS_AGE_MS, ENDED_PROCESSES])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_host_not_cloned(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[ROWS_VERSION, CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
+        .params(&[ROWS_VERSION, HAS_CHOSEN_ADDRESS])
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
@@ -64,12 +65,9 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const ROWS_HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
-const ROWS_VERSION: Param =
-    Param::new("version", "The newest cluster version whose rows the host can read. Default: 4.");
+const ROWS_VERSION: Param = Param::new("version", "The newest cluster version that the host supports.");
 const HAS_CHOSEN_ADDRESS: Param =
     Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
-const CHANGED_SINCE: Param =
-    Param::new("since", "Has no effect. Agents up to 0.7.0 send it, and accept all rows in response.");
 const KNOWN_CLUSTER_INFO: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
@@ -79,7 +77,7 @@ const ENDED_PROCESSES: Param =
 const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
-pub(crate) const WEIGHTS: Param = Param::new("weights", "The host can read the weights of addresses.");
+pub(crate) const WEIGHTS: Param = Param::new("weights", "Required. It shows that the host can read the response.");
 pub(crate) const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
 pub(crate) const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
@@ -155,8 +153,7 @@ pub(crate) async fn resolve_dns_query(
     let reply = context.cluster.agent_dns.resolve(host, origin, query, protocol).await;
     let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
-    let mut response =
-        headers::ok_response(HeaderValue::from_static(reply.body.content_type), Body::from(reply.body.bytes));
+    let mut response = headers::ok_response(FRAMED_DNS_REPLY_TYPE, Body::from(reply.body));
     if let Some(grant) = reply.link_grant {
         grant.write_header(response.headers_mut());
     }
@@ -174,18 +171,22 @@ async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, b
 }
 
 fn requesting_agent(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
-    let overrides = match request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode) {
-        Some(Ok(overrides)) => Some(overrides),
-        Some(Err(error)) => return Err(ApiError::bad_request(format!("Invalid settings: {error}"))),
-        None => None,
-    };
+    if !request.query.has(WEIGHTS.name) {
+        return Err(too_old_error(request));
+    }
+    let overrides = request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode).transpose();
     Ok(RequestingAgent {
         name: request.node_name.to_owned(),
-        overrides,
-        supports_addresses_max: request.query.has(ADDRESSES_MAX.name),
+        overrides: overrides
+            .map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?
+            .unwrap_or_default(),
         addresses_max: request.query.text(ADDRESSES_MAX.name).parse().ok(),
-        supports_weights: request.query.has(WEIGHTS.name),
     })
+}
+
+/// Refuses an agent or a linked datacenter that would misread the responses of this release.
+fn too_old_error(request: &ApiRequest<'_>) -> ApiError {
+    ApiError::bad_request(format!("{} {TOO_OLD_TEXT}", request.client.audit_name()))
 }
 
 async fn leave(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {

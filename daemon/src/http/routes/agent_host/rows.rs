@@ -20,7 +20,7 @@ use konsul_api::text::hex;
 use konsul_api::time::millis;
 use konsul_state::{
     AclMode, CatalogWrite, Command, Level, Node, Registration, RegistrationOrigin, Resource, SERF_HEALTH,
-    VERSION_OF_CLIENT_ISOLATION, View,
+    VERSION_SERVED_MIN, View,
 };
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long a request waits for a change if the host does not show that it is alive. The host then sends the next one. Hosts show it
-/// every 2.5 seconds, and programs before 0.3.0 only by requests.
+/// every 2.5 seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long this node may take to apply a committed change. It takes milliseconds, unless this node is far behind.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +53,9 @@ struct HashedRows {
 /// Returns the rows of a host as soon as they differ from those that it has. The request counts as a heartbeat, and fails if the host turns
 /// out to be a clone. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    if request.query.uint("version")?.unwrap_or_default() < u64::from(VERSION_SERVED_MIN) {
+        return Err(super::too_old_error(request));
+    }
     if !request.query.has("process") {
         return rows_response(context, request, read(context, request).await?);
     }
@@ -264,12 +267,9 @@ fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> 
     }
 }
 
-/// Returns the rows of the host, in a format that it can read.
+/// Returns the rows of the host.
 async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> Result<HashedRows, ApiError> {
-    let mut rows = context.view(Consistency::Stale).await?.host_rows(request.node_name)?;
-    if request.query.uint("version")?.unwrap_or_default() < u64::from(VERSION_OF_CLIENT_ISOLATION) {
-        rows = rows.without_added_fields()?;
-    }
+    let rows = context.view(Consistency::Stale).await?.host_rows(request.node_name)?;
     let encoded = rows.encode();
     let hash = hex(&rows_hash(&encoded));
     Ok(HashedRows { encoded, hash })
@@ -300,7 +300,7 @@ fn with_cluster_info(context: &MemberContext, hash: &str, mut response: Response
     let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions_id, datacenter } = info;
     headers.insert(name::HOST_ROWS_HASH, text_value(hash));
     headers.insert(name::CA_PIN, ca_pin);
-    // A starting server may know no member yet. An agent before 0.7.0 would replace all its servers by the empty address.
+    // A starting server may know no member yet.
     if !servers.is_empty() {
         headers.insert(name::SERVER_ADDRESSES, servers);
     }

@@ -5,7 +5,7 @@ use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use crate::watch::Topic;
-use konsul_state::{VERSION_OF_SESSIONS, WatchKind};
+use konsul_state::WatchKind;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -17,7 +17,6 @@ pub(crate) async fn wait_until_registered(context: &MemberContext, host: &str) -
     if is_registered(context, host, Consistency::Stale).await? {
         return Ok(());
     }
-    context.cluster.consensus.require_cluster_version(VERSION_OF_SESSIONS)?;
     let until = Instant::now() + REGISTRATION_TIMEOUT;
     let topic = Topic::key(WatchKind::Nodes, host.to_ascii_lowercase().as_bytes());
     let mut watch = context.cluster.consensus.watches().subscribe(vec![topic]);

@@ -9,9 +9,9 @@ use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
-use konsul_api::text_formats::txn_failure;
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnFailure, TxnOp, TxnOutcome, View,
+    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnFailure, TxnFailureCause, TxnOp,
+    TxnOutcome, View,
 };
 
 /// For each operation, the row that it replaces; `None`: it writes no service or check on a host of the cluster.
@@ -118,12 +118,12 @@ impl OwnerPreservingTxn<'_> {
     }
 
     /// Gives a failure the position of the client's operation; `None`: a condition has failed, or the row was created meanwhile.
-    fn failure_of_client_op(&self, TxnFailure { op_index, what }: TxnFailure) -> Option<TxnFailure> {
-        let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
-        if self.create_op_positions.contains(&at) && txn_failure::is_stale_index(&what) {
+    fn failure_of_client_op(&self, failure: TxnFailure) -> Option<TxnFailure> {
+        let at = usize::try_from(failure.op_index).ok()?.checked_sub(self.condition_count)?;
+        if self.create_op_positions.contains(&at) && failure.cause == TxnFailureCause::StaleIndex {
             return None;
         }
-        Some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
+        Some(TxnFailure { op_index: u32::try_from(at).ok()?, ..failure })
     }
 }
 

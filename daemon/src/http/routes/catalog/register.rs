@@ -13,10 +13,9 @@ use crate::http::protocol::upload::{self, Upload};
 use crate::http::refusal_log;
 use crate::http::route::Param;
 use crate::raft::Consistency;
-use konsul_api::text_formats::txn_failure;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Level, Registration, Resource, TxnFailure,
-    TxnOp, View,
+    TxnFailureCause, TxnOp, View,
 };
 
 /// How often a registration is tried if the host changes the same rows at the same time.
@@ -145,11 +144,11 @@ fn to_txn_ops<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>>
 
 /// Returns the first failure of a transaction with the text that a registration has for it.
 fn first_failure_error(failures: Vec<TxnFailure>) -> ApiError {
-    let what = failures.into_iter().next().map(|failure| failure.what).unwrap_or_default();
-    ApiError::refused_with_500(if txn_failure::is_missing_service(&what) {
-        format!("failed inserting check: {what}")
-    } else {
-        what
+    ApiError::refused_with_500(match failures.into_iter().next() {
+        Some(TxnFailure { what, cause: TxnFailureCause::CheckRefused, .. }) => {
+            format!("failed inserting check: {what}")
+        }
+        first => first.map(|failure| failure.what).unwrap_or_default(),
     })
 }
 

@@ -21,7 +21,6 @@ use hyper::Response;
 
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 use konsul_api::error_reason::ErrorReason;
-use konsul_api::text_formats::node::is_starting;
 use serde_json::Value;
 
 pub(crate) const ROUTES: &[Route] = &[INIT_ROUTE, JOIN_ROUTE];
@@ -216,9 +215,7 @@ fn require_administrator(host: &HostContext, request: &ApiRequest<'_>) -> Result
 fn to_api_error(error: InitOrJoinError) -> ApiError {
     let text = error.to_string();
     match error {
-        InitOrJoinError::Busy { activity } if is_starting(&activity) => {
-            ApiError::conflict(text).with_reason(Some(ErrorReason::Starting))
-        }
+        InitOrJoinError::Starting { .. } => ApiError::conflict(text).with_reason(Some(ErrorReason::Starting)),
         InitOrJoinError::Busy { .. } | InitOrJoinError::Refused { .. } => ApiError::conflict(text),
         InitOrJoinError::Unreachable { .. } => ApiError::timed_out(text),
         InitOrJoinError::Failed { .. } => ApiError::refused_with_500(text),

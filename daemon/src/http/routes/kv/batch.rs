@@ -9,9 +9,8 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, LINKED_DC, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::kv;
 use crate::http::routes::kv::command_cost;
-use crate::raft::Consistency;
+use crate::raft::{Consistency, ProposeError};
 use konsul_api::batch::BatchResponse;
-use konsul_api::error_reason::ErrorReason;
 use konsul_api::number::to_u64;
 use konsul_state::{Command, KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
 use std::borrow::Cow;
@@ -128,8 +127,8 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
     Ok(response)
 }
 
-/// Refuses a batch that deletes values which the history cannot keep. This is not decided when the batch is applied, because older members
-/// would apply it. If other clients delete many values at the same moment, some may still be lost.
+/// Refuses a batch that deletes values which the history cannot keep. This is not decided when the batch is applied, because the entry of a
+/// batch has no place for it. If other clients delete many values at the same moment, some may still be lost.
 async fn check_undoable(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -155,7 +154,7 @@ async fn check_undoable(
     let now = consensus.state().cluster_clock().now();
     let refusal = consensus.view(&permit)?.kv_retention_refusal(deleted, now.cluster_ms)?;
     match refusal {
-        Some(text) => Err(ApiError::conflict(text).with_reason(Some(ErrorReason::NotUndoable))),
+        Some(refusal) => Err(ApiError::conflict_if_refused(ProposeError::from(refusal))),
         None => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use crate::http::route::{
 };
 use crate::http::routes::agent_host::{self, ADDRESSES_MAX, DNS_SETTINGS, TRANSPORT, WEIGHTS};
 use crate::http::routes::prepared_query::{LIMIT, execute};
-use crate::link::HEARTBEAT_PATH;
+use crate::link::{DNS_PATH, HEARTBEAT_PATH};
 use crate::prepared_query::parse_for_failover;
 use crate::raft::{self, Consistency};
 use crate::upstream::LinkGrant;
@@ -26,7 +26,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .read_params(ReadParamSupport::Consistency)
         .params(&[DEFINITION, FAILOVERS, LIMIT, PRETTY])
         .handler(Handler::StateQuery(execute::failover_query)),
-    route(Method::Post, "/v1/internal/link/dns", "Answer a DNS query of a client in a linked datacenter")
+    route(Method::Post, DNS_PATH, "Answer a DNS query of a client in a linked datacenter")
         .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX, WEIGHTS, DEFINITION])
         .body(RequestBody::Bytes { description: "The query." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),

@@ -18,7 +18,7 @@ use crate::link::report;
 use crate::link::setup::{self, NewLink, SetupError};
 use crate::raft::Consistency;
 use konsul_api::link::{LinkPolicyRequest, LinkRequest};
-use konsul_state::{AuditEvent, Link, VERSION_OF_LINKS};
+use konsul_state::{AuditEvent, Link};
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api(Method::Get, LIST_PATH, "List the links with other datacenters, and their health")
@@ -125,13 +125,6 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
     let token = Token::parse_for_link(&token).map_err(|error| ApiError::bad_request(error.to_string()))?;
     if via.len() > CONTACTS_MAX || !via.iter().all(|address| is_contact_address(address)) {
         return Err(ApiError::bad_request(format!("`via` has up to {CONTACTS_MAX} addresses, each as host:port")));
-    }
-    let version = context.view(Consistency::Leader).await?.cluster_version()?;
-    if version < VERSION_OF_LINKS {
-        return Err(ApiError::conflict(format!(
-            "the cluster is at version {version}, and links need version {VERSION_OF_LINKS}: upgrade every node, then run \
-             `konsulctl upgrade finalize`"
-        )));
     }
     let lacks_ca = || ApiError::conflict("links need tls.mode = \"required\" on all servers");
     // The key of a link is encrypted like that of the CA.

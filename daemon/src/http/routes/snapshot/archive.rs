@@ -167,7 +167,6 @@ impl From<RestoreError> for ApiError {
             RestoreError::Refused { why } => ApiError::refused_with_500(why),
             RestoreError::Aborted => ApiError::conflict(error.to_string()),
             RestoreError::ReadArchive { .. }
-            | RestoreError::TooLittleMemory { .. }
             | RestoreError::AdvanceLogIndex { .. }
             | RestoreError::TooLittleSpace { .. } => ApiError::refused_with_500(error.to_string()),
         }
@@ -227,7 +226,7 @@ struct TrialRestore {
     restored: RestoredState,
     /// The number of its keys that are not restored.
     skipped_key_count: u64,
-    demand: restore_check::RestoreNeeds,
+    demand: crate::storage::RestoreDemand,
 }
 
 impl TrialRestore {
@@ -266,7 +265,7 @@ async fn trial_restore(
     Ok(trial)
 }
 
-/// `PUT /v1/cluster/archive/acl`. It is a route of its own, because an older server would ignore the parameter and replace all keys.
+/// `PUT /v1/cluster/archive/acl`.
 async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
     let names: Vec<String> = request.query.all_texts("only").collect();
@@ -467,30 +466,6 @@ fn other_cluster_error(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
     ApiError::conflict(text)
 }
 
-/// Refuses an archive with data that this cluster can store only after its upgrade. The restore would fail halfway.
-fn check_cluster_version(
-    archive: &View,
-    here: &View,
-    access: AclRestorePlan,
-    is_of_other: bool,
-) -> Result<(), ApiError> {
-    let present = here.cluster_version()?;
-    if archive.cluster_version()? <= present {
-        return Ok(());
-    }
-    let mut needed = backup::catalog_cluster_version_min(archive, here, is_of_other)?;
-    if matches!(access, AclRestorePlan::Restore { .. }) {
-        needed = needed.max(backup::acl_cluster_version_min(archive)?);
-    }
-    if needed <= present {
-        return Ok(());
-    }
-    Err(ApiError::conflict(format!(
-        "the archive needs cluster version {needed}, but this cluster has version {present}; nothing was changed. Run \
-         `konsulctl upgrade finalize` first"
-    )))
-}
-
 /// The changes that a restore would make.
 struct RestorePlan {
     response: RestoreResponse,
@@ -507,13 +482,12 @@ async fn plan_restore(
     let TrialRestore { archive_info, cluster_id, restored, skipped_key_count, .. } = trial;
     let own_cluster_id = context.cluster.consensus.identity().cluster_id;
     let issuer = &context.cluster.issuer;
-    let skips_tenants = !issuer.can_have_tenants()? && !issuer.missing_tenants(restored.store())?.is_empty();
+    let skips_tenants = !issuer.can_have_tenants() && !issuer.missing_tenants(restored.store())?.is_empty();
     let current = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
     let now_ms = context.host.clock.wall().as_millis();
     let is_of_other_cluster = *cluster_id != own_cluster_id;
     let acl_plan = AclRestorePlan::decide(&archived, &current, is_of_other_cluster, now_ms)?;
-    check_cluster_version(&archived, &current, acl_plan, is_of_other_cluster)?;
     let acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore

@@ -9,7 +9,7 @@ use crate::http::protocol::query::parse_nanos;
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::applied_entries_after;
 use crate::raft_types::{Entry, EntryPayload};
-use konsul_state::{Digest, Index, VERSION_OF_SESSIONS, times_of_entry};
+use konsul_state::{Digest, Index, times_of_entry};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -46,12 +46,6 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
     }
     let consensus = &context.cluster.consensus;
     let identity = consensus.identity();
-    // Without times, a point in time could not be found in the log.
-    if consensus.state().view()?.cluster_version()? < VERSION_OF_SESSIONS {
-        let text = "log entries have no time before the upgrade is finalized: run `konsulctl upgrade finalize` when \
-                    all nodes run the new version; until then, only whole archives can be saved";
-        return Err(ApiError::conflict(text));
-    }
     // Entries that the recovery has lost may be in earlier segments.
     if request.query.uint("epoch")?.is_some_and(|epoch| epoch != u64::from(identity.epoch)) {
         return Err(ApiError::not_found("the cluster was recovered after this entry; save an archive"));

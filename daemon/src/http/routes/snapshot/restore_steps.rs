@@ -25,7 +25,7 @@ pub(crate) fn restore_signals(context: &MemberContext) -> RestoreSignals {
 
 /// Runs a restore, and records its outcome in the audit. It has its own task, so that a client that disconnects does not leave a partial
 /// restore behind.
-pub(crate) async fn run_audited<T: AsRef<RestoreOutcome> + Send + 'static>(
+pub(crate) async fn run_audited<T: Send + 'static>(
     context: &MemberContext,
     operation: AuditedOperation,
     restore: impl Future<Output = Result<T, RestoreFailure>> + Send + 'static,
@@ -38,8 +38,8 @@ pub(crate) async fn run_audited<T: AsRef<RestoreOutcome> + Send + 'static>(
         match &result {
             Err(error) if is_outcome_unknown => operation.record_unknown(error.to_string()),
             // The command that replaced the keys has already written the audit row.
-            Ok(outcome) if outcome.as_ref().is_audited => operation.log_success(),
-            Ok(_) | Err(_) => operation.record_result(&result),
+            Ok(_) => operation.log_success(),
+            Err(_) => operation.record_result(&result),
         }
         result
     });
@@ -69,12 +69,6 @@ pub(super) struct RestoredCounts {
 pub(super) struct CompletedRestore {
     pub(super) keys: RestoreOutcome,
     pub(super) added: RestoredCounts,
-}
-
-impl AsRef<RestoreOutcome> for CompletedRestore {
-    fn as_ref(&self) -> &RestoreOutcome {
-        &self.keys
-    }
 }
 
 impl PreparedRestore {
@@ -129,7 +123,7 @@ impl PreparedRestore {
         if missing.is_empty() {
             return Ok(0);
         }
-        if !self.issuer.can_have_tenants().map_err(|error| failed(&error))? {
+        if !self.issuer.can_have_tenants() {
             // The restore continues without them, because the keys and values are more important.
             tracing::warn!(
                 tenants = missing.len(),

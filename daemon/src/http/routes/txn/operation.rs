@@ -129,7 +129,7 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
     for (n, op) in (0..).zip(ops) {
         match op.to_planned() {
             Ok(op) => planned.push(op),
-            Err(what) => failures.push(TxnFailure { op_index: n, what }),
+            Err(what) => failures.push(TxnFailure::other(n, what)),
         }
     }
     if failures.is_empty() { Ok(planned) } else { Err(failures) }
@@ -335,7 +335,7 @@ mod tests {
             ["missing session", "unknown KV verb \"none\""]
                 .map(|what| PlannedOp::AlwaysFails { key: b"k", reason: what.to_owned() })
         );
-        let failure = |op_index| TxnFailure { op_index, what: "as the log says it".to_owned() };
+        let failure = |op_index| TxnFailure::other(op_index, "as the log says it".to_owned());
         let explained = with_planned_failure_reasons(vec![failure(0), failure(1)], &planned);
         assert_eq!((&*explained[0].what, &*explained[1].what), ("as the log says it", "missing session"));
     }

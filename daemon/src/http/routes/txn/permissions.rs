@@ -32,7 +32,7 @@ pub(super) fn denied_ops(guard: &AclGuard, view: &View, planned: &[PlannedOp<'_>
                 if ops.failures.is_empty() {
                     denied.add_reason_headers(&mut ops.reason_headers);
                 }
-                ops.failures.push(TxnFailure { op_index, what: denied.to_string() });
+                ops.failures.push(TxnFailure::other(op_index, denied.to_string()));
             }
             Err(error) => return Err(error),
         }
@@ -90,7 +90,7 @@ pub(super) async fn node_takeover_failures(
         for (op_index, node) in &written {
             // Compares pointers to find the operation, because several operations may write equal hosts.
             if std::ptr::eq(*node, refused_node) {
-                failures.push(TxnFailure { op_index: *op_index, what: error.to_string() });
+                failures.push(TxnFailure::other(*op_index, error.to_string()));
             }
         }
     }

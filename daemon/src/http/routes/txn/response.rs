@@ -260,8 +260,7 @@ mod tests {
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
         assert!(response.read.unwrap().known_leader);
         let out =
-            encode(&Err(vec![TxnFailure { op_index: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1", |_| false)
-                .unwrap();
+            encode(&Err(vec![TxnFailure::other(2, "key \"a\" exists".to_owned())]), None, "dc1", |_| false).unwrap();
         let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

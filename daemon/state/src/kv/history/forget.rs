@@ -5,7 +5,6 @@ use crate::fields::fields;
 use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::schema::{KV_HISTORY, KV_UNKEPT, Tables};
-use crate::version::VERSION_OF_AGENTS;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 use heed::RoTxn;
@@ -30,7 +29,7 @@ pub struct ForgetHistory<'a> {
 fields!(ForgetHistory<'a> { path, is_tree, keeps_future_history });
 
 // The outcome is whether more old values are left: one command removes only a limited number.
-proposal!(ForgetHistory<'_>: 35, "forget_history", since VERSION_OF_AGENTS, expect_written -> bool);
+proposal!(ForgetHistory<'_>: 35, "forget_history", expect_written -> bool);
 
 impl<'a> LogCommand<'a> for ForgetHistory<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {

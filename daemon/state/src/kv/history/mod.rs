@@ -24,7 +24,7 @@ use crate::history_state::{HISTORY_BYTES_MAX, HistoryBudget};
 use crate::schema::{KV, KV_CHANGES, KV_HISTORY, Tables};
 use crate::version::{self, VERSION_OF_CLIENT_ISOLATION};
 use crate::writes::Writes;
-use crate::{Index, StateError, View};
+use crate::{Index, NotApplied, StateError, View};
 use heed::RoTxn;
 use stamp::{WriteStamp, record_to_keep};
 
@@ -177,22 +177,22 @@ pub(super) fn record_tree_deletion(w: &mut Writes<'_>, index: Index, prefix: &[u
 
 /// Returns the reason why a write of this key, or a deletion of this tree, is refused because its old values cannot be kept; `None`: they
 /// can, or need not be.
-pub(super) fn retention_refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> Result<Option<String>, StateError> {
+pub(super) fn retention_refusal(
+    w: &Writes<'_>,
+    path: &[u8],
+    is_tree: bool,
+) -> Result<Option<&'static str>, StateError> {
     if w.history.keep_old_values != KeepHistory::Required {
         return Ok(None);
     }
     if forget::has_exclusion(&w.tables, &w.txn, path, is_tree)? {
-        return Ok(Some(refusal_message("no old values are kept here (`konsulctl kv forget --always`)")));
+        return Ok(Some("no old values are kept here (`konsulctl kv forget --always`)"));
     }
     if is_tree {
-        return Ok(tree_retention_refusal(w, path)?.map(refusal_message));
+        return tree_retention_refusal(w, path);
     }
     let old = w.tables.at(KV).get(&w.txn, path)?.map(|record| decode_parts(&w.tables, record)).transpose()?;
-    Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_budget_units(w))).map(refusal_message))
-}
-
-fn refusal_message(why: &str) -> String {
-    format!("nothing was changed, because the change could not be undone: {why}; to do it anyway, leave out `undoable`")
+    Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_budget_units(w))))
 }
 
 /// Returns the reason why the values of a tree cannot all be kept.
@@ -233,11 +233,11 @@ impl View {
         &self,
         keys: impl IntoIterator<Item = &'k [u8]>,
         cluster_ms: u64,
-    ) -> Result<Option<String>, StateError> {
+    ) -> Result<Option<NotApplied>, StateError> {
         let available =
             HistoryBudget::load(&self.store.tables, &self.txn)?.available_units(cluster_ms, KeepHistory::Required);
         let records = keys.into_iter().filter_map(|key| self.store.tables.at(KV).get(&self.txn, key).transpose());
-        Ok(values_retention_refusal(records, available)?.map(refusal_message))
+        Ok(values_retention_refusal(records, available)?.map(|why| NotApplied::NotUndoable(why.to_owned())))
     }
 }
 

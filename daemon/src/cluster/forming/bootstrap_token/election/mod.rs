@@ -15,14 +15,12 @@ mod tests;
 
 use crate::cluster::discovery::ListedName;
 use konsul_api::number::majority;
-use konsul_state::{VERSION_MAX, VERSION_OF_LINKS, fields, variants};
+use konsul_state::{VERSION_MAX, fields, variants};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The most addresses that a node learns from other nodes: twice the nodes of the largest token.
 const LEARNED_ADDRESSES_MAX: usize = 30;
-/// The newest cluster version of 1.0.0, whose nodes do not report theirs.
-const OLD_NODE_VERSION_MAX: u32 = VERSION_OF_LINKS;
 
 /// Identifies a node, at whichever address it answers. It is random, and stays the same until the node loses its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,22 +75,12 @@ pub(super) enum Contact {
     /// The node there has no cluster, and refuses this node for this reason.
     Refuses(String),
     Waiting(NodeReport),
-    /// A node of 1.0.0 without a cluster. It keeps a promise in memory instead of a vote.
-    OldNode(OldNode),
     /// The node there knows that the token has formed a cluster.
     TokenUsed,
     /// A member of a cluster that was formed without this token.
     OtherCluster,
     /// A member of a cluster that does not know how it was formed.
     UnknownCluster,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct OldNode {
-    pub(super) key: NodeKey,
-    /// The term in which this node asked for its promise; `None`: it did not ask.
-    pub(super) asked_in_term: Option<u64>,
-    pub(super) has_promised: bool,
 }
 
 /// The next step of a node.
@@ -127,8 +115,6 @@ pub(super) struct Election {
     listed_names: Option<Vec<ListedName>>,
     /// The advertised addresses of other nodes, the newest last. With them, nodes find each other although a DNS record is wrong.
     learned_addresses: VecDeque<String>,
-    /// The advertised addresses of the nodes of 1.0.0 that reach this one, and whether they want to form the cluster.
-    old_requesters: BTreeMap<String, bool>,
     /// Stays set, because the survivor of a cluster stops for its recovery.
     has_met_unknown_cluster: bool,
 }
@@ -174,7 +160,6 @@ impl Election {
             contacts: BTreeMap::new(),
             listed_names: None,
             learned_addresses: learned_addresses.into(),
-            old_requesters: BTreeMap::new(),
             has_met_unknown_cluster: false,
         }
     }
@@ -225,17 +210,9 @@ impl Election {
             return;
         }
         self.learned_addresses.push_back(address.to_owned());
-        if self.learned_addresses.len() > LEARNED_ADDRESSES_MAX
-            && let Some(oldest) = self.learned_addresses.pop_front()
-        {
-            self.old_requesters.remove(&oldest);
+        if self.learned_addresses.len() > LEARNED_ADDRESSES_MAX {
+            self.learned_addresses.pop_front();
         }
-    }
-
-    /// Records the request of a node of 1.0.0.
-    pub(super) fn record_old_request(&mut self, address: &str, wants_to_form_cluster: bool) {
-        self.learn_address(address);
-        self.old_requesters.insert(address.to_owned(), wants_to_form_cluster);
     }
 
     /// Records the result of a request.
@@ -293,8 +270,7 @@ impl Election {
     /// Returns how many nodes have to agree, including this one: a majority of the number that the token is for. More may be needed if more
     /// nodes have answered, if discovery lists more or nothing, or after contact with an unknown cluster.
     pub(super) fn votes_needed(&self) -> usize {
-        let mut other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
-        other_keys.extend(self.old_nodes().map(|(_, node)| node.key));
+        let other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
         let token_node_count = self.me.node_count;
         // An autoscaling group may start more nodes than the token is for, and two majorities of the token would then be disjoint.
         let node_count = token_node_count.max(other_keys.len() + 1);
@@ -315,9 +291,7 @@ impl Election {
     fn listed_node_count(&self, names: &[ListedName]) -> usize {
         let mut keys = BTreeSet::from([self.me.key]);
         for address in names.iter().flat_map(|listed| &listed.addresses) {
-            if let Some(Contact::Waiting(NodeReport { key, .. }) | Contact::OldNode(OldNode { key, .. })) =
-                self.contacts.get(address)
-            {
+            if let Some(Contact::Waiting(NodeReport { key, .. })) = self.contacts.get(address) {
                 keys.insert(*key);
             }
         }
@@ -339,7 +313,7 @@ impl Election {
 
     /// Returns the number of other nodes with which this one could form a cluster.
     pub(super) fn partner_count(&self) -> usize {
-        self.partners().count() + self.old_partners().len()
+        self.partners().count()
     }
 
     /// Returns the reports of the other nodes. A node that answers at several addresses has several.
@@ -364,21 +338,6 @@ impl Election {
         self.reached_nodes().into_values().filter(|report| report.reached.contains(&self.me.key))
     }
 
-    fn old_nodes(&self) -> impl Iterator<Item = (&String, OldNode)> {
-        self.contacts.iter().filter_map(|(address, contact)| match contact {
-            Contact::OldNode(node) => Some((address, *node)),
-            _ => None,
-        })
-    }
-
-    /// Returns the nodes of 1.0.0 that this one reaches at their advertised addresses, and that reach this one.
-    fn old_partners(&self) -> Vec<OldNode> {
-        let partners = self.old_nodes().filter(|(address, _)| self.old_requesters.contains_key(*address));
-        // A node that answers at several addresses counts once.
-        let partners_by_key: BTreeMap<NodeKey, OldNode> = partners.map(|(_, node)| (node.key, node)).collect();
-        partners_by_key.into_values().collect()
-    }
-
     /// Returns whether this node supports a candidate that may still win, or has won.
     fn is_bound(&self) -> bool {
         let Stance::Supports { candidate, term } = self.vote.stance else { return false };
@@ -387,30 +346,17 @@ impl Election {
 
     fn supporter_count(&self) -> usize {
         let support = Stance::Supports { candidate: self.me.key, term: self.vote.term };
-        let supporters = self.partners().filter(|partner| partner.vote.stance == support);
-        let old_partners = self.old_partners().into_iter();
-        let old_supporters =
-            old_partners.filter(|node| node.has_promised && node.asked_in_term == Some(self.vote.term));
-        supporters.count() + old_supporters.count()
+        self.partners().filter(|partner| partner.vote.stance == support).count()
     }
 
     /// Returns whether this node could get enough votes, from itself and the partners that do not want a candidate with a lower key. A
     /// candidacy that cannot win would only split the votes.
     fn could_win(&self) -> bool {
-        // A node of 1.0.0 that wants to form the cluster has precedence: it asks only if it reaches a majority of its kind, and never
-        // withdraws for a node of this version.
-        let has_old_rival = self.old_nodes().any(|(address, _)| self.old_requesters.get(address) == Some(&true));
-        if has_old_rival || !self.me.may_found {
-            return false;
-        }
         let winnable = self.partners().filter(|partner| partner.may_support(self.me.key));
-        let winnable_old =
-            self.old_partners().into_iter().filter(|node| node.has_promised || node.asked_in_term.is_none());
-        winnable.count() + winnable_old.count() + 1 >= self.votes_needed()
+        self.me.may_found && winnable.count() + 1 >= self.votes_needed()
     }
 
     fn common_version(&self) -> u32 {
-        let of_old_nodes = self.old_nodes().map(|_| OLD_NODE_VERSION_MAX);
-        self.reports().map(|report| report.version_max).chain(of_old_nodes).fold(VERSION_MAX, u32::min)
+        self.reports().map(|report| report.version_max).fold(VERSION_MAX, u32::min)
     }
 }

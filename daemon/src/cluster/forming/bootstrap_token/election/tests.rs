@@ -1,4 +1,4 @@
-//! The rules for nodes of 1.0.0, for other clusters and for names, which the simulation does not have.
+//! The rules for other clusters and for names, which the simulation does not have.
 
 use super::*;
 
@@ -14,10 +14,6 @@ fn election(node_count: usize, contacts: Vec<(&str, Contact)>) -> Election {
     election
 }
 
-fn old_node(asked_in_term: Option<u64>, has_promised: bool) -> Contact {
-    Contact::OldNode(OldNode { key: NodeKey([1; 16]), asked_in_term, has_promised })
-}
-
 fn partner(address: &str, stance: Stance) -> Contact {
     Contact::Waiting(NodeReport {
         key: NodeKey([address.as_bytes()[0]; 16]),
@@ -31,30 +27,6 @@ fn partner(address: &str, stance: Stance) -> Contact {
 
 const CANDIDATE: Vote = Vote { term: 1, stance: Stance::Candidate };
 const SUPPORT: Stance = Stance::Supports { candidate: OWN_KEY, term: 1 };
-
-#[test]
-fn a_node_of_1_0_counts_only_if_it_reaches_this_one_and_has_promised_in_this_term() {
-    let mut election = election(3, vec![("old:1", old_node(None, false))]);
-    assert_eq!(election.decide(), Decision::Vote(Vote::default()), "a firewall may keep it from joining");
-    election.record_old_request("old:1", false);
-    assert_eq!(election.decide(), Decision::Vote(CANDIDATE));
-    election.set_vote(CANDIDATE);
-    election.record_contact("old:1", old_node(Some(0), true));
-    assert_eq!(election.decide(), Decision::Vote(CANDIDATE));
-    election.record_contact("old:1", old_node(Some(1), true));
-    assert_eq!(election.decide(), Decision::Found { cluster_version: 6 });
-}
-
-#[test]
-fn a_node_of_1_0_that_wants_to_form_the_cluster_has_precedence() {
-    let mut election = election(3, vec![("old:1", old_node(None, false))]);
-    election.record_old_request("old:1", true);
-    assert_eq!(election.decide(), Decision::Vote(Vote::default()));
-    election.record_contact("old:1", Contact::Silent(String::new()));
-    election.set_addresses("me:1".to_owned(), vec!["a:1".to_owned()]);
-    election.record_contact("a:1", partner("a:1", Stance::Undecided));
-    assert_eq!(election.decide(), Decision::Vote(CANDIDATE), "it is gone");
-}
 
 #[test]
 fn only_a_cluster_of_unknown_origin_makes_all_nodes_necessary() {

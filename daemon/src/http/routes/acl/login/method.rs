@@ -9,8 +9,8 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::token::TOKEN_TTL_MIN;
 use crate::http::routes::acl::{
-    WriteKind, check_name, current_view_if_enabled, delete_object, has_added_fields, not_found_error, propose_change,
-    read_body, read_response, view_after_blocking,
+    WriteKind, check_name, current_view_if_enabled, delete_object, not_found_error, propose_change, read_body,
+    read_response, view_after_blocking,
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
@@ -177,7 +177,6 @@ async fn store_method(
         return Err(invalid_method_error(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
     }
     let locality = match LOCALITIES_BY_NAME.iter().find(|(word, _)| *word == wanted.token_locality) {
-        Some((_, TokenLocality::Local)) if !has_added_fields(context) => TokenLocality::Unset,
         Some((_, locality)) => *locality,
         None => return Err(invalid_method_error("TokenLocality is \"local\" or \"global\"".to_owned())),
     };
