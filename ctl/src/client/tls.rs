@@ -1,7 +1,7 @@
 //! TLS connections to a server: trusted CAs and the client's certificate. The environment sets both, as for Consul's clients.
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
@@ -55,7 +55,10 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
         // All CAs of a cluster have the same name, so a client that trusts an earlier CA sees a bad signature, not an unknown issuer.
-        let is_unknown_ca = ["UnknownIssuer", "BadSignature"].iter().any(|why| error.to_string().contains(why));
+        let is_unknown_ca = matches!(
+            error.get_ref().and_then(|cause| cause.downcast_ref()),
+            Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature))
+        );
         let hint =
             "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT";
         if is_unknown_ca { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }

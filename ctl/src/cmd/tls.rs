@@ -121,10 +121,12 @@ fn run_node(node: &NodeCertificateArgs, context: &Context) -> anyhow::Result<Exi
     context.output.print_result(&files.summary(Some(&ca_path)), || {
         format!(
             "created {cert} and {key}; for the configuration of {name}:\n\n\
-             [tls]\nca_file = {ca:?}\ncert_file = {cert:?}\nkey_file = {key:?}",
+             [tls]\nca_file = {}\ncert_file = {}\nkey_file = {}",
+            toml_string(&ca_path),
+            toml_string(&files.certificate),
+            toml_string(&files.key),
             cert = absolute(&files.certificate).display(),
             key = absolute(&files.key).display(),
-            ca = absolute(&ca_path).display(),
             name = node.name
         )
     })
@@ -215,6 +217,11 @@ impl CertificateFiles {
             ca_file: ca.map(absolute),
         }
     }
+}
+
+/// Returns the absolute path as a value of the configuration.
+fn toml_string(path: &Path) -> toml::Value {
+    toml::Value::from(absolute(path).display().to_string())
 }
 
 /// Returns an absolute path, because the configuration is read in another directory.

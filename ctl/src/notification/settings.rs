@@ -70,7 +70,8 @@ impl Settings {
                 "{RUNBOOK_HOST}={runbook_host} is not an address such as https://n1:8501"
             )));
         }
-        let checksum = hex(&Sha256::digest(format!("{to} {format:?} {alert_delay:?}")));
+        let checksum =
+            hex(&Sha256::digest(format!("{to} {} {}", value(FORMAT).unwrap_or("json"), alert_delay.as_millis())));
         Ok(Some(Self {
             receiver: Receiver::parse(to)?,
             proxy: conf.web_proxy()?,

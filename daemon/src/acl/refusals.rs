@@ -2,7 +2,7 @@
 
 use konsul_api::sync::lock;
 use konsul_api::time::rfc3339;
-use konsul_state::{Level, Resource};
+use konsul_state::{Level, Resource, quoted};
 use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -51,9 +51,9 @@ impl MissingPermission {
         let MissingPermission { resource, name, is_prefix, level } = self;
         let permission = format!("'{}:{}'", resource.keyword(), level.keyword());
         match (is_prefix, name.is_empty()) {
-            (true, _) => format!("{permission} on the prefix {name:?}"),
+            (true, _) => format!("{permission} on the prefix {}", quoted(name.as_bytes())),
             (false, true) => permission,
-            (false, false) => format!("{permission} on {name:?}"),
+            (false, false) => format!("{permission} on {}", quoted(name.as_bytes())),
         }
     }
 

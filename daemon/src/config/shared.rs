@@ -40,7 +40,7 @@ fn describe(value: Option<&Value>) -> String {
             let ports: BTreeSet<String> = remote.map(|address| format!("port {}", address.port())).collect();
             if ports.is_empty() { "only local".to_owned() } else { Vec::from_iter(ports).join(" and ") }
         }
-        Some(Value::Duration(duration)) => format!("{:?}", format_duration(millis(*duration))),
+        Some(Value::Duration(duration)) => format!("\"{}\"", format_duration(millis(*duration))),
         Some(Value::Timing(Timing::LAN)) => r#""lan""#.to_owned(),
         Some(Value::Timing(Timing::WAN)) => r#""wan""#.to_owned(),
         Some(value) => value_to_toml(value).to_string(),

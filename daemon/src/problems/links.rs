@@ -6,6 +6,7 @@ use konsul_api::link::{LinkHealth, LinkInfo};
 use konsul_api::number::to_u64;
 use konsul_api::prepared_query::{Failover, PreparedQuery};
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_api::text::escape_single_line;
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +75,7 @@ fn failover_problem(missing: &MissingLink, mut queries: Vec<String>, guard: &Acl
         }
         // A client has chosen the name.
         MissingLink::To(name) => {
-            let name = format!("{name:.63}").escape_debug().to_string();
+            let name = escape_single_line(format!("{name:.63}").as_bytes());
             (format!("failover/{name}"), format!("{name}, to which there is no link"))
         }
     };

@@ -181,7 +181,7 @@ fn policy_text(rules: AccessesByTarget<'_>) -> String {
         let access = strongest.unwrap_or("read");
         let written = match kind.as_str() {
             "acl" | "keyring" | "operator" => writeln!(text, "{kind} = \"{access}\""),
-            _ => writeln!(text, "{kind} {name:?} {{ policy = \"{access}\" }}"),
+            _ => writeln!(text, "{kind} {} {{ policy = \"{access}\" }}", serde_json::Value::from(name)),
         };
         written.expect("a String takes everything");
     }
@@ -218,5 +218,12 @@ mod tests {
             missing_rules_by_client(&refusals),
             BTreeMap::from([("no token at 10.0.0.7".to_owned(), expected.to_owned())])
         );
+    }
+
+    #[test]
+    fn a_name_is_quoted_so_that_a_policy_can_contain_it() {
+        let target = RuleTarget { kind: "key".to_owned(), name: "cafe\u{301}/\"a\"".to_owned() };
+        let text = policy_text(AccessesByTarget::from([(target, BTreeSet::from(["read"]))]));
+        assert_eq!(text, "key \"cafe\u{301}/\\\"a\\\"\" { policy = \"read\" }\n");
     }
 }
