@@ -15,27 +15,11 @@ groups:
         expr: |
           (konsul_build_info or (last_over_time(konsul_build_info[14d]) unless on (job, instance, node) konsul_build_info{instance!=""}))
             unless on (job, instance, cluster, cluster_id, node) max_over_time(konsul_raft_voters[14d]) == 0
-      # How many members of each cluster answer now; 0 for a cluster that is down. Nodes of an older version do not name the id
-      # of their cluster. During an upgrade they count for every cluster of their name.
+      # How many members of each cluster answer now; 0 for a cluster that is down.
       - record: cluster:konsul_members_heard:count
         expr: |
-          (
-            count by (cluster, cluster_id) (konsul_raft_is_leader{cluster_id!=""})
-              + on (cluster) group_left ()
-            (
-              count by (cluster) (konsul_raft_is_leader{cluster_id=""} unless konsul_raft_voters == 0)
-                or 0 * count by (cluster) (konsul_raft_is_leader)
-            )
-          )
-          or (
-            count by (cluster, cluster_id) (konsul_raft_is_leader unless konsul_raft_voters == 0)
-              unless on (cluster) konsul_raft_is_leader{cluster_id!=""}
-          )
-          or 0 * count by (cluster, cluster_id) (instance:konsul_member:last{cluster_id!=""})
-          or (
-            0 * count by (cluster, cluster_id) (instance:konsul_member:last)
-              unless on (cluster) instance:konsul_member:last{cluster_id!=""}
-          )
+          count by (cluster, cluster_id) (konsul_raft_is_leader unless konsul_raft_voters == 0)
+            or 0 * count by (cluster, cluster_id) (instance:konsul_member:last)
       # Exists while a host reboots within its time, and no other member, host or service fails.
       - record: cluster:konsul_planned_reboots:alone
         expr: |
@@ -65,7 +49,6 @@ groups:
         expr: |
           cluster:konsul_members_heard:count
             unless max by (cluster, cluster_id) (konsul_raft_is_leader) == 1
-            unless on (cluster) konsul_raft_is_leader{cluster_id=""} == 1
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -307,7 +290,6 @@ groups:
       - alert: KonsulStatesNotCompared
         expr: |
           sum by (cluster, cluster_id) (increase(konsul_raft_states_compared_total[1h])) == 0
-          and min by (cluster, cluster_id) (konsul_cluster_version) >= 2
           and max by (cluster, cluster_id) (konsul_raft_compare_interval_seconds > 0) <= 1800
           unless max by (cluster, cluster_id) (konsul_raft_is_leader) == 0
         for: 30m
@@ -359,10 +341,10 @@ groups:
   - name: konsul-identity
     rules:
       - alert: KonsulCertExpiring
-        # The host derives the period from the lifetime of the certificate. Versions before 0.7.0 do not export it.
+        # The host derives the period from the lifetime of the certificate.
         expr: |
           konsul_tls_cert_not_after_timestamp_seconds{cert=~"node|https"} - time()
-            < (konsul_tls_cert_warning_period_seconds or konsul_tls_cert_not_after_timestamp_seconds * 0 + 20 * 3600)
+            < konsul_tls_cert_warning_period_seconds
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -372,7 +354,7 @@ groups:
       - alert: KonsulCertExpiresSoon
         expr: |
           konsul_tls_cert_not_after_timestamp_seconds{cert=~"node|https"} - time()
-            < (clamp_max(0.4 * konsul_tls_cert_warning_period_seconds, 8 * 3600) or konsul_tls_cert_not_after_timestamp_seconds * 0 + 8 * 3600)
+            < clamp_max(0.4 * konsul_tls_cert_warning_period_seconds, 8 * 3600)
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -383,7 +365,7 @@ groups:
         expr: |
           min by (cluster, cluster_id, cert) (
             konsul_tls_cert_not_after_timestamp_seconds{cert="authority"} - time()
-              < (konsul_tls_cert_warning_period_seconds or konsul_tls_cert_not_after_timestamp_seconds * 0 + 30 * 86400)
+              < konsul_tls_cert_warning_period_seconds
           )
         for: 1h
         labels: { severity: warning }

@@ -1,12 +1,11 @@
 """What is on the dashboards. Every selector names the cluster, and the node where one can be chosen.
 
-Several clusters may have the same name, so selectors also name the id. Series without an id (from older versions) match every
-cluster.
+Several clusters may have the same name, so selectors also name the id.
 """
 
 from panels import GREY, Json, graph, query, row, stat, table, values
 
-C = 'cluster="$cluster", cluster_id=~"$cluster_id|"'
+C = 'cluster="$cluster", cluster_id="$cluster_id"'
 N = f'{C}, node=~"$node"'
 LEADER = f"konsul_raft_is_leader{{{C}}} == 1"
 # -1 for each server that is still a target of Prometheus, and does not respond.
@@ -705,7 +704,7 @@ CERTIFICATES = {
         ),
         stat(
             "CA expires in",
-            "A CA from version 0.7.0 or earlier expires. Rotate it before then: konsulctl ca rotate.",
+            "Rotate the CA before it expires: konsulctl ca rotate.",
             f'min by (cluster) (konsul_tls_cert_not_after_timestamp_seconds{{{C}, cert="authority"}}) - time()',
             unit="s",
             steps=[(None, "red"), (2592000, "green")],

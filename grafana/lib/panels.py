@@ -308,7 +308,7 @@ def dashboard(page: Json) -> Json:
         "enable": True,
         "hide": False,
         "iconColor": "orange",
-        "expr": 'sum by (cluster) (changes(konsul_raft_term{cluster="$cluster", cluster_id=~"$cluster_id|"}[$__rate_interval])) > 0',
+        "expr": 'sum by (cluster) (changes(konsul_raft_term{cluster="$cluster", cluster_id="$cluster_id"}[$__rate_interval])) > 0',
         "titleFormat": "Leader change",
     }
     return {
@@ -334,7 +334,7 @@ def dashboard(page: Json) -> Json:
                 _variable("cluster", "Cluster", "label_values(konsul_build_info, cluster)", multi=False),
                 _variable("cluster_id", "Cluster id", 'label_values(konsul_build_info{cluster="$cluster"}, cluster_id)', multi=False),
                 _variable(
-                    "node", "Node", 'label_values(konsul_build_info{cluster="$cluster", cluster_id=~"$cluster_id|"}, node)', multi=True
+                    "node", "Node", 'label_values(konsul_build_info{cluster="$cluster", cluster_id="$cluster_id"}, node)', multi=True
                 ),
             ]
         },

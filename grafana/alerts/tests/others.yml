@@ -178,21 +178,15 @@ tests:
       - { eval_time: 60m, alertname: KonsulStateDigestMismatch, exp_alerts: [] }
       - { eval_time: 60m, alertname: KonsulNodeFenced, exp_alerts: [] }
 
-  - name: comparisons cease after two hours, and leaders change; one cluster is compared when asked only, one is not upgraded
+  - name: comparisons cease after two hours, and leaders change; one cluster is compared when asked only
     interval: 1m
     input_series:
       - { series: 'konsul_raft_states_compared_total{cluster="c", node="n1"}', values: "0x9 1x9 2x9 3x9 4x9 5x250" }
       - { series: 'konsul_raft_states_compared_total{cluster="c", node="n2"}', values: "0x59 1x9 2x9 3x9 4x9 5x9 6x190" }
-      - { series: 'konsul_cluster_version{cluster="c", node="n1"}', values: "2x300" }
-      - { series: 'konsul_cluster_version{cluster="c", node="n2"}', values: "2x300" }
       - { series: 'konsul_raft_compare_interval_seconds{cluster="c", node="n1"}', values: "600x300" }
       - { series: 'konsul_raft_compare_interval_seconds{cluster="c", node="n2"}', values: "600x300" }
       - { series: 'konsul_raft_states_compared_total{cluster="asked", node="n1"}', values: "0x300" }
-      - { series: 'konsul_cluster_version{cluster="asked", node="n1"}', values: "2x300" }
       - { series: 'konsul_raft_compare_interval_seconds{cluster="asked", node="n1"}', values: "0x300" }
-      - { series: 'konsul_raft_states_compared_total{cluster="old", node="n1"}', values: "0x300" }
-      - { series: 'konsul_cluster_version{cluster="old", node="n1"}', values: "1x300" }
-      - { series: 'konsul_raft_compare_interval_seconds{cluster="old", node="n1"}', values: "600x300" }
     alert_rule_test:
       - { eval_time: 60m, alertname: KonsulStatesNotCompared, exp_alerts: [] }
       - { eval_time: 170m, alertname: KonsulStatesNotCompared, exp_alerts: [] }
@@ -235,8 +229,11 @@ tests:
     interval: 1m
     input_series:
       - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="fine", cert="node"}', values: "90000x30" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="fine", cert="node"}', values: "72000x30" }
       - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="late", cert="node"}', values: "80000x10 60000x20" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="late", cert="node"}', values: "72000x30" }
       - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="last", cert="node"}', values: "80000x10 20000x20" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="last", cert="node"}', values: "72000x30" }
     alert_rule_test:
       - { eval_time: 10m, alertname: KonsulCertExpiring, exp_alerts: [] }
       - { eval_time: 10m, alertname: KonsulCertExpiresSoon, exp_alerts: [] }
@@ -287,7 +284,9 @@ tests:
     interval: 1m
     input_series:
       - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="new", node="n1", cert="authority"}', values: "90000000x90" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="new", node="n1", cert="authority"}', values: "2592000x90" }
       - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="n1", cert="authority"}', values: "865800x90" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="n1", cert="authority"}', values: "2592000x90" }
     alert_rule_test:
       - { eval_time: 30m, alertname: KonsulAuthorityExpiring, exp_alerts: [] }
       - eval_time: 90m

@@ -70,39 +70,6 @@ tests:
               description: "Without quorum, every write fails. Start the other nodes before you do anything else."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
-  - name: nodes that do not name the id of their cluster are upgraded one after the other
-    interval: 1m
-    input_series:
-      - { series: 'konsul_raft_is_leader{cluster="dc1", node="n1", instance="n1"}', values: "0x19 stale" }
-      - { series: 'konsul_raft_is_leader{cluster="dc1", cluster_id="a", node="n1", instance="n1"}', values: "_x21 0x78 1x200" }
-      - { series: 'konsul_raft_voters{cluster="dc1", node="n1", instance="n1"}', values: "3x19 stale" }
-      - { series: 'konsul_raft_voters{cluster="dc1", cluster_id="a", node="n1", instance="n1"}', values: "_x21 3x300" }
-      - { series: 'konsul_raft_members{cluster="dc1", node="n1", instance="n1"}', values: "3x19 stale" }
-      - { series: 'konsul_raft_members{cluster="dc1", cluster_id="a", node="n1", instance="n1"}', values: "_x21 3x300" }
-      - { series: 'konsul_build_info{cluster="dc1", node="n1", instance="n1"}', values: "1x19 stale" }
-      - { series: 'konsul_build_info{cluster="dc1", cluster_id="a", node="n1", instance="n1"}', values: "_x21 1x300" }
-      - { series: 'konsul_raft_is_leader{cluster="dc1", node="n2", instance="n2"}', values: "0x59 stale" }
-      - { series: 'konsul_raft_is_leader{cluster="dc1", cluster_id="a", node="n2", instance="n2"}', values: "_x61 0x200" }
-      - { series: 'konsul_raft_voters{cluster="dc1", node="n2", instance="n2"}', values: "3x59 stale" }
-      - { series: 'konsul_raft_voters{cluster="dc1", cluster_id="a", node="n2", instance="n2"}', values: "_x61 3x300" }
-      - { series: 'konsul_raft_members{cluster="dc1", node="n2", instance="n2"}', values: "3x59 stale" }
-      - { series: 'konsul_raft_members{cluster="dc1", cluster_id="a", node="n2", instance="n2"}', values: "_x61 3x300" }
-      - { series: 'konsul_build_info{cluster="dc1", node="n2", instance="n2"}', values: "1x59 stale" }
-      - { series: 'konsul_build_info{cluster="dc1", cluster_id="a", node="n2", instance="n2"}', values: "_x61 1x300" }
-      - { series: 'konsul_raft_is_leader{cluster="dc1", node="n3", instance="n3"}', values: "1x99 stale" }
-      - { series: 'konsul_raft_is_leader{cluster="dc1", cluster_id="a", node="n3", instance="n3"}', values: "_x101 0x200" }
-      - { series: 'konsul_raft_voters{cluster="dc1", node="n3", instance="n3"}', values: "3x99 stale" }
-      - { series: 'konsul_raft_voters{cluster="dc1", cluster_id="a", node="n3", instance="n3"}', values: "_x101 3x300" }
-      - { series: 'konsul_raft_members{cluster="dc1", node="n3", instance="n3"}', values: "3x99 stale" }
-      - { series: 'konsul_raft_members{cluster="dc1", cluster_id="a", node="n3", instance="n3"}', values: "_x101 3x300" }
-      - { series: 'konsul_build_info{cluster="dc1", node="n3", instance="n3"}', values: "1x99 stale" }
-      - { series: 'konsul_build_info{cluster="dc1", cluster_id="a", node="n3", instance="n3"}', values: "_x101 1x300" }
-    promql_expr_test:
-      # None of them fires at any moment.
-      - expr: max_over_time(ALERTS{alertname=~"KonsulNoLeader|KonsulQuorumLost|KonsulSplitBrain|KonsulNodeDown", alertstate="firing"}[4h])
-        eval_time: 4h
-        exp_samples: []
-
   - name: a target that became a node of another cluster, and one that waits for a join
     interval: 1m
     input_series:
