@@ -57,34 +57,21 @@ for program in usr/bin/konsuld usr/bin/konsulctl; do
 done
 
 %pre
+# At an upgrade, the disk still has the programs of the installed version.
+if [ "$1" -ge 2 ]; then
+  installed=$(/usr/bin/konsuld --version 2>/dev/null)
+  case $installed in
+    "konsuld 0."* | "konsuld 1.0."*)
+      echo "konsul: this version cannot upgrade version ${installed#konsuld }. First upgrade all servers, agents and linked sites to 1.1.0," \
+        "as its changelog describes. Then install this version again." >&2
+      exit 1
+      ;;
+  esac
+fi
 # The user must exist before the files are installed, because it owns some of them.
 getent group konsul >/dev/null || groupadd --system konsul
 getent passwd konsul >/dev/null ||
   useradd --system --gid konsul --home-dir /var/lib/konsul --no-create-home --shell /usr/sbin/nologin --comment Konsul konsul
-# Before 0.2.0, the log beside the backups was kept only if an operator had enabled that, and without limits. On hosts with such a log all of
-# it is still kept. At this point, the disk still contains the files of the previous version.
-has_log() {
-  [ ! -e /etc/systemd/system/multi-user.target.wants/konsul-archive.service ] || return 0
-  to=$(sed -n 's/^KONSUL_BACKUP_TO=//p' /etc/konsul/backup.conf 2>/dev/null | tail -n 1 | tr -d '"')
-  [ -n "$(find "${to:-/var/lib/konsul-backup}" -name '*.kls*' -print -quit 2>/dev/null)" ]
-}
-if [ "$1" -ge 2 ] && [ ! -e /usr/lib/konsul/beside-consul ]; then
-  # The next script cannot see the previous version any more.
-  : >/run/konsul-upgrade-from-0.1.0
-  if has_log; then
-    for unit in konsul-archive konsul-backup; do
-      mkdir -p "/etc/systemd/system/$unit.service.d"
-      printf '# An upgrade from 0.1.0 keeps the whole log. KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf bounds it.\n[Service]\nEnvironment=KONSUL_ARCHIVE_KEEP=\n' \
-        >"/etc/systemd/system/$unit.service.d/keep-whole-log.conf"
-    done
-  fi
-fi
-# Until 0.7.0, the file for systemd-resolved switched DNSSEC off. A host that uses it now needs the exemption of the domain.
-if [ -L /etc/systemd/resolved.conf.d/konsul.conf ] && grep -qs '^DNSSEC=no' /usr/share/konsul/resolved.conf; then
-  mkdir -p /etc/dnssec-trust-anchors.d
-  [ -L /etc/dnssec-trust-anchors.d/konsul.negative ] ||
-    ln -s /usr/share/konsul/resolved.negative /etc/dnssec-trust-anchors.d/konsul.negative || :
-fi
 exit 0
 
 %post
@@ -93,10 +80,6 @@ is_first=$1
 if [ "$is_first" -eq 1 ] && /usr/libexec/konsul/beside-consul; then
   # On a host with Consul, no unit is enabled or started.
   is_first=0
-fi
-if rm /run/konsul-upgrade-from-0.1.0 2>/dev/null; then
-  # Version 0.1.0 enabled the units on such hosts, too.
-  /usr/libexec/konsul/beside-consul --upgrade || :
 fi
 if [ "$is_first" -eq 1 ]; then
   systemctl --no-reload enable %{units} || :
@@ -111,22 +94,15 @@ fi
 exit 0
 
 %preun
-# At a downgrade, the disk already has the programs of the older version.
-if [ "$1" -eq 0 ] || ! konsulctl lock --help | grep -q -- --fence; then
-  /usr/libexec/konsul/stop-holder-units || :
-elif ! konsulctl lock --help | grep -q -- --failover-after; then
-  /usr/libexec/konsul/stop-holder-units failover || :
-fi
 if [ "$1" -eq 0 ]; then
+  /usr/libexec/konsul/stop-holder-units remove || :
   if [ -d /run/systemd/system ]; then
     # All units stop together, because a remaining socket would start the service again.
     systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service 'konsul-watch@*.service' || :
   fi
   rm -rf /run/konsul-join-token
   systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service konsul-reboot.timer konsul-join-token.timer || :
-fi
-if [ "$1" -eq 0 ] || ! konsulctl migrate reload --help >/dev/null 2>&1; then
-  /usr/libexec/konsul/stop-consul-substitute || :
+  /usr/libexec/konsul/stop-consul-substitute remove || :
 fi
 exit 0
 
@@ -135,8 +111,7 @@ if [ -d /run/systemd/system ]; then
   systemctl daemon-reload || :
   if [ "$1" -ge 1 ]; then
     # Upgrade: the old program keeps running until the cluster can do without this node for a moment.
-    # This path also exists after a downgrade to 0.5.0.
-    /usr/lib/konsul/restart-safely
+    /usr/libexec/konsul/restart-safely
   fi
 fi
 exit 0

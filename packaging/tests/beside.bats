@@ -92,28 +92,6 @@ reboot() {
   [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl show --property=MainPID --value consul.service) == 0 ]]
 }
 
-@test "an upgrade from 0.1.0 disables Konsul if Consul is enabled, but not on a member" {
-  on 1 systemctl disable --now konsul-migrate.service
-  on 1 systemctl enable consul.service
-  # A member that runs, and one that is stopped.
-  run on 1 /usr/libexec/konsul/beside-consul --upgrade
-  [[ $status -eq 1 && -z $output && $(on 1 konsulctl kv get color) == red ]]
-  on 1 systemctl stop konsul.service 'konsul-*.socket'
-  run on 1 /usr/libexec/konsul/beside-consul --upgrade
-  [[ $status -eq 1 && -z $output ]]
-  on 1 systemctl is-enabled konsul.service
-
-  # A node that waits for a cluster.
-  on 1 find /var/lib/konsul -mindepth 1 -delete
-  on 1 systemctl start konsul.service
-  wait_until "Konsul answers" 30 is_alive 1
-  run on 1 /usr/libexec/konsul/beside-consul --upgrade
-  echo "$output"
-  [[ $status -eq 0 && $output == *"Consul is enabled on this host"* ]]
-  is_stopped 1
-  [[ $(on 1 systemctl is-enabled konsul.service) == disabled ]]
-}
-
 @test "a Consul with only HTTPS is found and replaced, and what its unit adds is carried over or named" {
   on 2 sh -c 'mkdir /etc/consul.d && cd /etc/consul.d && consul tls ca create && consul tls cert create -server && chmod a+r ./*'
   cat >"$HOSTS_DIR/2/root/etc/consul.d/consul.hcl" <<END

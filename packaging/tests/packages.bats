@@ -58,7 +58,7 @@ make_deb() {
   rm -rf "$tree"
   dpkg-deb --raw-extract "$PACKAGES"/konsul_*.deb "$tree"
   sed --in-place "s/^Version: .*/Version: $1/" "$tree/DEBIAN/control"
-  echo "# New in $1." >>"$tree/etc/konsul/konsul.toml"
+  echo "# New in $1." >>"$tree/usr/share/konsul/etc/konsul/konsul.toml"
   dpkg-deb -Zgzip -z1 --root-owner-group --build "$tree" "$HOSTS_DIR/konsul_$1_amd64.deb" >/dev/null
 }
 
@@ -281,15 +281,25 @@ END
   for n in 1 2 3; do
     before=$(pid_of "$n")
     download "$n" "$HOSTS_DIR/konsul_9.0.0-1_amd64.deb"
-    # On host 2, the file was changed by the user and by the package. dpkg asks which one to keep, and these options answer.
-    as_alice "$n" "sudo apt --option Dpkg::Options::=--force-confdef --option Dpkg::Options::=--force-confold install ./konsul_9.0.0-1_amd64.deb"
+    # On host 2, the file was changed by the user and by the package. A question of dpkg would fail without a terminal.
+    as_alice "$n" "sudo apt install ./konsul_9.0.0-1_amd64.deb" </dev/null
     has_other_pid "$n" "$before"
     wait_until "the cluster is healthy" 60 is_well
   done
   on 2 grep --quiet '10.77.0.2:8500' /etc/konsul/konsul.toml
-  on 2 test -e /etc/konsul/konsul.toml.dpkg-dist
   on 1 grep --quiet 'New in 9.0.0-1' /etc/konsul/konsul.toml
   [[ $(as_alice 1 "konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
+}
+
+@test "a reinstallation starts nothing that was stopped" {
+  # shellcheck disable=SC2086 # several units
+  on 3 systemctl stop $UNITS $TIMERS
+  as_alice 3 "sudo apt install --reinstall --yes ./konsul_9.0.0-1_amd64.deb"
+  # shellcheck disable=SC2086
+  [[ $(on 3 systemctl is-active $UNITS $TIMERS konsul-archive.service | sort --unique) == inactive ]]
+  # shellcheck disable=SC2086
+  on 3 systemctl start konsul.service $TIMERS
+  wait_until "the cluster is healthy" 60 is_well
 }
 
 @test "documents: removing or purging the package keeps the data" {

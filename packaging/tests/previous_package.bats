@@ -15,13 +15,14 @@ setup_file() {
   wait_until "the servers are healthy" 60 is_well
   on 1 konsulctl cluster generate-token --role agent | on 4 konsulctl cluster join -
   on 4 konsulctl services register --name web --port 80
+  on 2 sh -c 'echo "# Edited." >>/etc/konsul/konsul.toml'
   TOKEN=$(on 1 konsulctl acl enable)
   export TOKEN
 }
 
 install_package() {
   cp "$2"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
-  on "$1" apt-get install --quiet --yes --allow-downgrades /root/konsul.deb
+  on "$1" apt-get install --quiet --yes --allow-downgrades /root/konsul.deb </dev/null
 }
 
 # Installs the package from the directory $1 on each host in turn, while all hosts have clients.
@@ -49,6 +50,8 @@ takes_over() {
   [[ $(on 2 konsulctl services web) == *n4*passing* ]]
   on 1 konsulctl cluster compare
   on 1 konsulctl snapshot verify "$archive"
+  on 2 grep --quiet '^# Edited.$' /etc/konsul/konsul.toml
+  on 1 cmp - /etc/konsul/konsul.toml <"$REPO/packaging/konsul.toml"
   for n in $HOSTS; do [[ -z $(on "$n" systemctl list-units --failed --no-legend 'konsul*') ]]; done
 }
 
@@ -62,6 +65,17 @@ takes_over() {
 
 @test "an upgrade after a rollback fails no request" {
   takes_over "$PACKAGES"
+}
+
+@test "an address that the last release has added stays open through an upgrade, and closes when it is removed" {
+  install_package 4 "$PREVIOUS_PACKAGES"
+  on 4 cp /etc/konsul/konsul.toml /root/konsul.toml
+  on 4 sed --in-place "s/^listen = .*/listen = [\"127.0.0.1:8500\", \"$(address 4):8500\"]/" /etc/konsul/konsul.toml
+  on 4 systemctl restart konsul.service
+  install_package 4 "$PACKAGES"
+  on 1 konsulctl --server "http://$(address 4):8500" health --live
+  on 4 sh -c 'cp /root/konsul.toml /etc/konsul/ && systemctl restart konsul.service'
+  [[ -z $(on 4 ss --no-header --listening --tcp src "$(address 4):8500") ]]
 }
 
 @test "finalizing fails no request, and enables the newest cluster version" {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2016,SC2030,SC2031,SC2086 # each test is a subshell, and eval expands its own words
-# Pairs and a job with the recipes of 1.0.0, through an upgrade, their conversion, and a downgrade.
-# PREVIOUS_PACKAGES is the directory with the package of 1.0.0. `scripts/test deploy` runs it.
+# Pairs and a job with konsul-lock@ and konsul-once@, through an upgrade, their conversion, and a rollback.
+# PREVIOUS_PACKAGES is the directory with the package of the last release. `scripts/test deploy` runs it.
 # Host 1 is the server, and 2 and 3 are agents. The tests depend on each other and run in this order.
 
 load hosts
@@ -37,13 +37,6 @@ move() {
   on "$1" systemctl start worker sysv
 }
 
-@test "the conversion changes nothing on a host that is not upgraded" {
-  page_begin ../daemon/docs/applications-reference
-  run typed_again 1 3 "KEY=worker/lock"
-  [[ $status -ne 0 && $output == *"cannot stat"* ]]
-  on 3 test -e /etc/systemd/system/worker.service.d/lock.conf -a ! -e /etc/konsul/failover-worker.conf
-}
-
 @test "the upgrade of the active host restarts nothing, and hosts of both versions hand over" {
   local before
   on 2 systemctl start konsul-once@report
@@ -55,16 +48,13 @@ move() {
   on 3 systemctl start --wait konsul-once@report
   on 2 touch /run/finish
   wait_until "the job has succeeded" 30 eval '[[ $(on 1 konsulctl kv get jobs/report | jq .exit_code) == 0 ]]'
-  # The new fence follows the old holder.
   on 2 systemctl kill --kill-whom=main --signal=KILL konsul-lock@worker
   wait_until "the new holder runs the service" 30 eval '[[ $(property 2 StatusText konsul-lock@worker) == *state=active* ]]'
-  # It has not kept the session of the old holder, whose lock delay is too short for it.
-  [[ $(admin_get "session/info/$(session_of worker/lock)" | jq '.[0].LockDelay / 1e9') == 24 ]]
   move 2 3
   move 3 2
 }
 
-@test "the old server knows a failed standby of the new version, and the new server one of the old version" {
+@test "the old server knows a failed standby of the new version" {
   move 2 3
   on 2 touch /etc/broken
   on 3 systemctl stop worker
@@ -79,12 +69,8 @@ move() {
   clear_failure 2 konsul-lock@worker
   install_konsul 1
   move 3 2
-  on 3 touch /run/konsul-lock/sysv/failed
-  on 3 systemctl kill --kill-whom=main --signal=KILL konsul-lock@sysv
-  wait_until "host 3 has failed" 60 has_state 3 failed sysv
   install_konsul 3
   on 3 systemctl restart worker sysv
-  clear_failure 3 konsul-lock@sysv
 }
 
 @test "such a pair keeps its key and stays in a maintenance, and doctor says how to change that" {
@@ -142,14 +128,11 @@ move() {
   [[ -n $(session_of worker/lock) ]]
 }
 
-@test "a downgrade hands a converted service over, and keeps the other one running" {
+@test "a rollback keeps the services of both recipes running" {
   local before
   find_pair
-  before=$(property $ACTIVE InvocationID sysv)
-  event
+  before=$(property $ACTIVE InvocationID worker sysv)
   PACKAGES=$PREVIOUS_PACKAGES install_konsul $ACTIVE
-  serves_within 30 $STANDBY worker
-  on $ACTIVE sh -c 'systemctl daemon-reload && systemctl restart worker'
-  [[ $(property $ACTIVE ActiveState worker) == inactive && $(property $ACTIVE InvocationID sysv) == "$before" ]]
-  wait_until "the old daemon checks the new holder" 30 is_in_dns $ACTIVE sysv
+  wait_until "the old daemon checks the new holders" 30 is_in_dns $ACTIVE worker sysv
+  [[ $(property $ACTIVE InvocationID worker sysv) == "$before" ]]
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2016 # the inner shell expands its own words
-# Two linked clusters with a standby pair go from the package of 1.0.0 to this one, back, and forward again, and finalize, under load.
-# PREVIOUS_PACKAGES is the directory with that package. `scripts/test deploy` runs it.
+# Two linked clusters with a standby pair go from the last release to this one, back, and forward again, and finalize, under load.
+# PREVIOUS_PACKAGES is the directory with its package. `scripts/test deploy` runs it.
 # dc1 has the servers 1, 4 and 5, and the pair on the agents 2 and 3. dc2 has the servers 6 to 8.
 # The tests depend on each other and run in this order.
 
@@ -26,10 +26,10 @@ setup_file() {
   on_each "2 3" join_as_agent
   on_each "2 3" install_pairs
   in_background watcher "$BATS_TEST_DIRNAME/holders.py" "$HOSTS_DIR"/[23]/nspawn worker
-  give_token worker 'key "worker/lock" { policy = "write" } session_prefix "" { policy = "write" }'
+  give_token worker "$(page_rules worker)"
   for n in 2 3; do
-    page_service worker | sed s/konsul-failover@/konsul-lock@/ | put_file $n /etc/konsul/services.d/worker.hcl
-    on $n install -D --mode=644 /usr/share/konsul/lock.conf /etc/systemd/system/worker.service.d/lock.conf
+    page_service worker | put_file $n /etc/konsul/services.d/worker.hcl
+    on $n install -D --mode=644 /usr/share/konsul/failover.conf /usr/local/lib/systemd/system/worker.service.d/lock.conf
     on $n sh -c 'systemctl reload konsul && systemctl enable worker && systemctl restart worker'
     wait_until "host 2 serves worker" 30 is_in_dns 2 worker
   done

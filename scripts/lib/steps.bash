@@ -306,7 +306,7 @@ step_hosts() {
     tls) step_previous || return ;;
     datacenters) need_go ;;
     opentofu) need_micromamba OpenTofu ;;
-    previous_package | copied_drop_ins | previous_pairs | previous_sites | migrate_upgrade)
+    previous_package | previous_pairs | previous_sites | migrate_upgrade)
       [[ -n ${PREVIOUS_PACKAGES:-} ]] || skip "PREVIOUS_PACKAGES does not name a directory with the package of the last release"
       ;;
   esac

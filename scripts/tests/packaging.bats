@@ -75,60 +75,68 @@ stand_in() {
   [[ $status -eq 1 && -z $output ]]
 }
 
-# Runs the upgrade from 0.1.0 on a host of Consul. `$1` is true or false: whether Konsul runs. $2 is the answer about its cluster, which the
-# running daemon gives, or else the data.
-upgrade_beside_consul() {
-  local asked=konsuld
-  [[ $1 == false ]] || asked=konsulctl
-  : >"$said"
-  echo "$2" >"$BATS_TEST_TMPDIR/answer"
-  # shellcheck disable=SC2016 # expanded by the stand-in
-  stand_in systemctl 'case "$*" in *is-enabled*) echo enabled ;; *is-active*) '"$1"' ;; esac'
-  # shellcheck disable=SC2016 # expanded by the stand-in
-  stand_in konsuld 'case $1 in --print-config) cat '"$BATS_TEST_TMPDIR/config"' ;; data) cat '"$BATS_TEST_TMPDIR/answer"' ;; esac'
-  stand_in konsulctl "cat $BATS_TEST_TMPDIR/answer"
-  run packaging/beside-consul --upgrade
-  cat "$said"
-  grep --quiet "^$asked .*\(cluster status --json\|data inspect\)$" "$said"
+@test "no holder is touched if the scripts of 1.1.0 ask for that at an upgrade" {
+  stand_in find true
+  packaging/stop-holder-units
+  packaging/stop-holder-units failover
+  [[ ! -e $said ]]
 }
 
-@test "after an upgrade on a host of Consul the units are off, unless the host may be a member" {
-  local runs answer
-  stand_in sleep true
-  cat >"$BATS_TEST_TMPDIR/config" <<'END'
-[peer]
-listen = "0.0.0.0:8300" # default
-
-[http]
-listen = ["127.0.0.1:8500"] # /etc/konsul/konsul.toml:22
-
-[storage]
-data_dir = "/var/lib/konsul" # default
-END
-  for runs in true false; do
-    for answer in '  "cluster_id": "0b9c53cd-0f4c-4a6e-8a3f-6d1b7a1f2c11",' "data directory /var/lib/konsul is in use by another konsuld" ""; do
-      upgrade_beside_consul $runs "$answer"
-      [[ $status -eq 1 && -z $output ]]
-      ! grep --quiet 'systemctl .*\(disable\|stop\)' "$said" || return 1
-    done
-    upgrade_beside_consul $runs '  "cluster_id": "",'
-    [[ $status -eq 0 && $output == *"Consul is enabled"* ]]
-    grep --quiet '^systemctl --no-reload disable konsul.service konsul-http.socket .*konsul-verify.timer$' "$said"
-  done
-  upgrade_beside_consul false $'  "cluster_id": "",\n  "damage": "a bit is wrong",'
-  [[ $status -eq 1 && -z $output ]]
-  upgrade_beside_consul false "/var/lib/konsul contains no log of a node; is it the data directory (\`storage.data_dir\`)?"
-  [[ $status -eq 0 ]]
+# install_deb VERSION: lets dpkg install a small package below $root, without a terminal for questions. Its konsul.toml and backup.conf contain
+# the version. Before 2.0.0 they are conffiles, and from then on the package has the scripts of this tree.
+install_deb() {
+  local tree=$BATS_TEST_TMPDIR/deb-$1 files=etc/konsul script
+  root=$BATS_TEST_TMPDIR/root
+  mkdir --parents "$root"/var/lib/{misc,dpkg} "$tree"/{DEBIAN,etc/konsul}
+  printf '%s\n' "Package: konsul" "Version: $1" "Architecture: all" "Maintainer: Test <test@localhost>" "Description: test" >"$tree/DEBIAN/control"
+  if [[ $1 == [01].* ]]; then
+    printf '/etc/konsul/%s\n' konsul.toml backup.conf >"$tree/DEBIAN/conffiles"
+  else
+    files=usr/share/konsul/$files
+    for script in preinst postinst postrm; do install "packaging/debian/konsul.$script" "$tree/DEBIAN/$script"; done
+  fi
+  mkdir --parents "$tree/$files"
+  echo "toml $1" >"$tree/$files/konsul.toml"
+  echo "conf $1" >"$tree/$files/backup.conf"
+  chmod -R u=rwX,go=rX "$tree"
+  dpkg-deb --root-owner-group --build "$tree" "$tree.deb" >/dev/null
+  dpkg --root="$root" --log=/dev/null --force-script-chrootless --force-not-root --install "$tree.deb" </dev/null
 }
 
-@test "an upgrade from 0.1.0 keeps the whole log where there is one" {
-  local root=$BATS_TEST_TMPDIR/root before
-  upgrade() { DPKG_ROOT=$root sh packaging/debian/konsul.preinst upgrade "$1" && find "$root/etc/systemd" -name keep-whole-log.conf | wc --lines; }
-  mkdir --parents "$root/etc/systemd/system" "$root/etc/konsul" "$root/mnt/backups/c/e0/log"
-  [[ $(upgrade 0.1.0-1) -eq 0 ]]
-  echo 'KONSUL_BACKUP_TO="/mnt/backups"' >"$root/etc/konsul/backup.conf"
-  touch "$root/mnt/backups/c/e0/log/1-2-3-4.kls"
-  for before in 0.2.0-1:0 0.1.0-1:2; do [[ $(upgrade "${before%:*}") -eq ${before#*:} ]]; done
+etc_has() { [[ $(cat "$root"/etc/konsul/* | xargs) == "$1" ]]; }
+
+@test "the .deb refuses an upgrade from before 1.1.0, and says what to do" {
+  install_deb 1.0.0-1
+  run install_deb 2.0.0-1
+  [[ $status -ne 0 && $output == *"cannot upgrade version 1.0.0-1. First upgrade"*"to 1.1.0"* ]]
+  [[ $(dpkg-query --root="$root" --show --showformat='${Version} ${Status}' konsul) == "1.0.0-1 install ok installed" ]]
+}
+
+@test "upgrades and rollbacks of the .deb keep an edited file, renew the others, and ask nothing" {
+  install_deb 1.1.0-1
+  echo edited >"$root/etc/konsul/konsul.toml"
+  chmod 0640 "$root/etc/konsul/backup.conf"
+  install_deb 2.0.0-1
+  etc_has "conf 2.0.0-1 edited"
+  install_deb 1.1.0-1
+  etc_has "conf 2.0.0-1 edited"
+  install_deb 2.1.0-1
+  etc_has "conf 2.1.0-1 edited"
+  [[ $(stat --format=%a "$root/etc/konsul/backup.conf") == 640 ]]
+  rm "$root/etc/konsul/backup.conf"
+  install_deb 2.2.0-1
+  etc_has edited
+}
+
+@test "a first installation of the .deb keeps a prepared file, and goes back to 1.1.0 without a question" {
+  mkdir --parents "$BATS_TEST_TMPDIR/root/etc/konsul"
+  echo prepared >"$BATS_TEST_TMPDIR/root/etc/konsul/konsul.toml"
+  install_deb 2.0.0-1
+  etc_has "conf 2.0.0-1 prepared"
+  install_deb 1.1.0-1
+  etc_has "conf 2.0.0-1 prepared"
+  install_deb 2.1.0-1
+  etc_has "conf 2.1.0-1 prepared"
 }
 
 @test "the backup directory is created or taken over for the user konsul, unless others use it" {

@@ -5,7 +5,7 @@ konsul_socket: unix:///run/konsul/admin.sock
 
 konsul_has_apt: "{{ ansible_facts.pkg_mgr == 'apt' }}"
 konsul_source_file: "{{ '/etc/apt/sources.list.d/konsul.sources' if konsul_has_apt else '/etc/yum.repos.d/konsul.repo' }}"
-# Packages have a tilde in the version of a release candidate, such as 0.3.0~rc.1.
+# Packages have a tilde in the version of a release candidate, such as 2.1.0~rc.1.
 konsul_package_version: "{{ konsul_version | replace('-', '~') }}"
 konsul_package_name: >-
   {{ 'konsul' if konsul_version | length == 0
