@@ -58,10 +58,7 @@ impl RequestedChange {
             }
             ("service", "register") => RequestedChange::RegisterService {
                 service: ServiceDefinition::parse(body).map_err(invalid_json)?,
-                // As in Consul, the parameter is set if it has no value or is `true`.
-                replaces_checks: query
-                    .first("replace-existing-checks")
-                    .is_some_and(|value| matches!(value, b"" | b"true")),
+                replaces_checks: query.has("replace-existing-checks"),
             },
             ("service", "deregister") => RequestedChange::DeregisterService(id.to_owned()),
             ("check", "register") => {

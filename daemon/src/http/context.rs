@@ -281,8 +281,8 @@ impl MemberContext {
 
     /// Returns the redirect if the client has to send a write to the leader itself, or `None` if this node may propose or forward it.
     pub(crate) fn leader_redirect(&self, request: &ApiRequest<'_>) -> Result<Option<Response<Body>>, ApiError> {
-        let wants_redirect = headers::has_value(request.headers, name::LEADER_REDIRECT, "1")
-            || request.query.first("leader_redirect") == Some(b"1");
+        let wants_redirect =
+            headers::has_value(request.headers, name::LEADER_REDIRECT, "1") || request.query.has("leader_redirect");
         let handling = if wants_redirect { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
         if handling == NonLeaderWrites::Forward || request.client.is_proxy() || self.leader_contact().is_leader {
             return Ok(None);

@@ -189,8 +189,6 @@ struct BlockingOrCachedRead<'r> {
     wait_mode: WaitMode,
     /// Identifies the cached response. `None`: the client accepts none.
     cache_key: Option<ReadDigest>,
-    /// The limit of the header `Cache-Control`.
-    cache_age_max: Option<Duration>,
 }
 
 impl<'r> BlockingOrCachedRead<'r> {
@@ -223,15 +221,12 @@ impl<'r> BlockingOrCachedRead<'r> {
         // The server does not know that `?cached` or the default of this host accept stale data.
         let needs_stale_param = accepts_stale && reach == Connectivity::NoLeader;
         let with_stale_param = if needs_stale_param { forwarded.with_stale_param() } else { None };
-        // As in Consul, `Cache-Control` does not apply to routes whose responses an agent can keep current.
-        let cache_age_max = if is_refreshable_route(route) { None } else { options.age_max };
         Some(BlockingOrCachedRead {
             request,
             options,
             forwarded: with_stale_param.unwrap_or(forwarded),
             wait_mode,
             cache_key,
-            cache_age_max,
         })
     }
 
@@ -280,7 +275,7 @@ impl<'r> BlockingOrCachedRead<'r> {
 
     fn response_if_age_accepted(&self, via: Forwarding<'_>, cached: CacheHit) -> Option<Response<Body>> {
         let accepts_stale = effective_consistency(via, self.request, self.options, cached.age) == Consistency::Stale;
-        (accepts_stale && self.cache_age_max.is_none_or(|max| cached.age <= max)).then(|| cached.into_response())
+        (accepts_stale && self.options.age_max.is_none_or(|max| cached.age <= max)).then(|| cached.into_response())
     }
 
     /// Begins to keep the response current if clients repeat this read.
@@ -296,11 +291,7 @@ impl<'r> BlockingOrCachedRead<'r> {
 /// Returns whether a blocking query reports each change of the response. On other routes, responses also depend on the time or are in random
 /// order. `near` causes a new order for each response, so that clients use all instances.
 fn is_refreshable(route: &Route, request: &ApiRequest<'_>) -> bool {
-    is_refreshable_route(route) && !request.query.has("near")
-}
-
-fn is_refreshable_route(route: &Route) -> bool {
-    REFRESHABLE_PATHS.iter().any(|family| route.template().starts_with(family))
+    REFRESHABLE_PATHS.iter().any(|family| route.template().starts_with(family)) && !request.query.has("near")
 }
 
 /// Returns the consistency that a client asks for, if the data of this host has this age.

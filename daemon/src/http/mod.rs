@@ -39,7 +39,8 @@ pub use limits::{HttpLimits, LiveLimits};
 pub use protocol::client::PortKind;
 pub use proxy::pending::PendingChanges;
 pub use route::{
-    ErrorFormat, Method, Param, PathPattern, ReadParamSupport, RequestBody, RequiredPermission, Route, WritesState,
+    ErrorFormat, Method, Param, ParamKind, PathPattern, ReadParamSupport, RequestBody, RequiredPermission, Route,
+    WritesState,
 };
 pub use router::ROUTES;
 pub use server::{AdminSocketError, BecomeMemberRequest, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};

@@ -5,6 +5,7 @@ mod blocking;
 mod client;
 mod ctl;
 mod direct;
+mod flags;
 mod large;
 mod limits;
 mod metrics;

@@ -20,7 +20,7 @@ const INVALID_SESSION: &str = "in newer Consul, an invalid id is that of no sess
 const OWN_LIMIT: &str = "the text names the key that sets the limit here";
 
 /// Ranges of steps. Both the first and the last one are included.
-pub(crate) const ALL: [(&str, &str, Exception); 15] = [
+pub(crate) const ALL: [(&str, &str, Exception); 17] = [
     ("agent-0270", "agent-0270", Status { status: 404, why: "newer Consul answers with text, as requested" }),
     ("agent-0320", "agent-0320", Status { status: 404, why: "newer Consul answers 404, and clients register again" }),
     ("kv-0840", "kv-0840", LOCK_INDEX),
@@ -32,6 +32,12 @@ pub(crate) const ALL: [(&str, &str, Exception); 15] = [
     ("kv-1030", "kv-1030", Status { status: 413, why: "an upload without a length is counted while it comes" }),
     ("session-0150", "session-0160", Status { status: 200, why: INVALID_SESSION }),
     ("session-0170", "session-0170", Status { status: 404, why: INVALID_SESSION }),
+    (
+        "session-0350",
+        "session-0350",
+        Status { status: 400, why: "a misspelled field would change what the session does" },
+    ),
+    ("session-0360", "session-0360", Skipped { why: "the step before has created no session" }),
     ("status-0180", "status-0180", STATE),
     ("status-0190", "status-0190", KEYRING),
     ("txn-0450", "txn-0450", Status { status: 200, why: "the limit is 128 operations, as in newer Consul" }),

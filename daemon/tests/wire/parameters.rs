@@ -6,9 +6,14 @@ use serde_json::{Value, json};
 const MANUAL: &str = include_str!("../../docs/compatibility.md");
 
 /// Each row has a request, a parameter, a value that is refused, and one that means nothing.
-const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 7] = [
+const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 12] = [
     ("GET query/web/execute", "connect", "true", "false"),
     ("PUT agent/force-leave/none", "wan", "1", "false"),
+    ("PUT agent/join/n1", "wan", "1", "false"),
+    ("GET event/list", "node", "none", ""),
+    ("GET event/list", "service", "none", ""),
+    ("GET event/list", "tag", "none", ""),
+    ("GET health/service/web", "passing", "yes", "false"),
     ("GET acl/tokens", "authmethod-ns", "team", "default"),
     ("GET agent/members", "segment", "alpha", "_all"),
     ("GET health/service/web", "peer", "other", ""),
@@ -42,13 +47,9 @@ const REFUSED_FIELDS: [(&str, &str, &str, &str); 21] = [
 ];
 
 /// Each row has a request, a parameter without an effect, and a value.
-const IGNORED_PARAMETERS: [(&str, &str, &str); 7] = [
+const IGNORED_PARAMETERS: [(&str, &str, &str); 3] = [
     ("GET health/service/web", "merge-central-config", ""),
-    ("GET event/list", "node", "none"),
-    ("GET event/list", "service", "none"),
-    ("GET event/list", "tag", "none"),
     ("GET acl/policies", "stale", ""),
-    ("PUT agent/join/n1", "wan", "1"),
     ("PUT agent/force-leave/none", "prune", "1"),
 ];
 
@@ -130,4 +131,13 @@ fn every_consul_parameter_is_honoured_refused_or_listed_in_the_manual() {
     server.send("PUT catalog/register", &json!({ "Node": "h2", "ID": id, "Address": "10.0.0.2" }).to_string());
     let by_id = server.send("PUT txn", &json!([{ "Node": { "Verb": "get", "Node": { "ID": id } } }]).to_string());
     assert_eq!(by_id.json::<Value>()["Results"][0]["Node"]["Node"], "h2", "{by_id}");
+    server
+        .send("PUT catalog/register", r#"{"Node":"h2","SkipNodeUpdate":true,"Check":{"Name":"c","Status":"passing"}}"#);
+    server.send("PUT session/create", r#"{"Node":"h2","NodeChecks":[]}"#);
+    for route in ["health", "session"] {
+        let [by_id, by_name] =
+            [id, "h2"].map(|host| server.send(&format!("GET {route}/node/{host}"), "").json::<Value>());
+        assert!(by_id == by_name && by_id[0]["Node"] == "h2", "{route}: {by_id}");
+    }
+    assert_names(&server.send("GET health/state/critcal", ""), "critcal");
 }

@@ -2,6 +2,7 @@
 
 mod difference;
 mod failover;
+mod flags;
 mod incoming_link;
 mod metrics;
 mod origin;
@@ -250,12 +251,20 @@ async fn handle_route_match(
     match found {
         RouteMatch::Matched { index, suffix } => {
             let route = &ROUTES[index];
+            let target = match flags::without_false_flags(route, &parts.uri, &query) {
+                Ok(target) => target,
+                Err(error) => return (Some(index), error.to_response(route.error_format == ErrorFormat::Json)),
+            };
+            let uri = target.as_deref().unwrap_or(&parts.uri);
+            let query = match target {
+                Some(_) => QueryString::parse(uri.query()).expect("a part of a valid query is valid"),
+                None => query,
+            };
             let options = ReadOptions::default();
             let HostContext { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
             let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
-            let uri = &parts.uri;
             let headers = with_token.as_deref().unwrap_or(&parts.headers);
             let caller = permissions::identify_caller(client, &query, headers);
             let mut request =

@@ -32,7 +32,8 @@ fn skips_path_cleaning(parts: &Parts, decoded: &[u8]) -> bool {
     match router::path_param_kind(decoded) {
         PathParamKind::None => false,
         PathParamKind::Keys => {
-            QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL_KEY_PARAMETER))
+            let literal = QueryString::parse(parts.uri.query()).and_then(|query| query.boolean(LITERAL_KEY_PARAMETER));
+            matches!(literal, Ok(Some(true)))
         }
         PathParamKind::IdOrName => path::clean_if_needed(parts.uri.path().as_bytes()).is_none(),
     }

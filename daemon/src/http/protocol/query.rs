@@ -1,6 +1,6 @@
 //! The parsed query string. Error texts are Consul's.
 //!
-//! A boolean parameter is set if it is present, regardless of its value. If a parameter is repeated, the first value applies.
+//! If a parameter is repeated, the first value applies. The values of a repeated boolean have to agree.
 
 pub(crate) use crate::go_format::{duration::parse_nanos, quoted};
 use crate::http::protocol::error::ApiError;
@@ -104,9 +104,25 @@ impl<'r> QueryString<'r> {
         ["dc", "datacenter"].into_iter().filter_map(|name| self.non_empty(name))
     }
 
-    /// Returns whether the parameter is present.
+    /// Returns whether the parameter is present. A flag of the request's route is present only if it is true, because the pipeline removes
+    /// the false ones.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.first(name).is_some()
+    }
+
+    /// Parses a parameter that is true or false, if it is present. Without a value it is true, which is how Consul's clients set a flag.
+    pub(crate) fn boolean(&self, name: &str) -> Result<Option<bool>, ApiError> {
+        let mut found = None;
+        for text in self.all_values(name) {
+            let value = if text.is_empty() { Some(true) } else { parse_bool(text) };
+            let Some(value) = value else {
+                return Err(ApiError::bad_request(format!("Invalid value for {name}: {}", quoted(text))));
+            };
+            if found.replace(value) == Some(!value) {
+                return Err(ApiError::bad_request(format!("Invalid value for {name}: it is both true and false")));
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the parameter as an unsigned number. If it is present but not a number, returns an error with Go's text.
@@ -292,13 +308,27 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded_and_the_first_of_repeated_ones_is_used() {
-        let query = query("a=1&a=2;b&&c=x%26+y&recurse=false");
+        let query = query("a=1&a=2;b&&c=x%26+y&recurse");
         assert_eq!(query.first("a"), Some(&b"1"[..]));
         assert_eq!(query.first("b"), Some(&b""[..]));
         assert_eq!(query.first("c"), Some(&b"x& y"[..]));
         assert!(query.has("recurse") && !query.has("d"));
         assert!(QueryString::parse(Some("a=%zz")).is_err());
         assert!(!QueryString::parse(None).unwrap().has("a"));
+    }
+
+    #[test]
+    fn a_boolean_is_true_false_absent_or_refused() {
+        let parsed = |raw| query(raw).boolean("a").map_err(|error| error.to_string());
+        for raw in ["a", "a=", "a=1", "a=true", "a=True", "a&a=t"] {
+            assert_eq!(parsed(raw), Ok(Some(true)), "{raw}");
+        }
+        for raw in ["a=0", "a=false", "a=False", "%61=FALSE", "a=0&a=f"] {
+            assert_eq!(parsed(raw), Ok(Some(false)), "{raw}");
+        }
+        assert_eq!(parsed("b=1"), Ok(None));
+        assert_eq!(parsed("a=no").unwrap_err(), "Invalid value for a: \"no\"");
+        assert_eq!(parsed("a=false&a").unwrap_err(), "Invalid value for a: it is both true and false");
     }
 
     #[test]
@@ -373,7 +403,7 @@ mod tests {
             ("cached", 0, Consistency::Strong),
             ("leader", 0, Consistency::Leader),
             ("stale", 0, Consistency::Stale),
-            ("consistent=0", 0, Consistency::Strong),
+            ("consistent", 0, Consistency::Strong),
             ("consistency=leader", 0, Consistency::Leader),
             ("consistency=stale", 0, Consistency::Stale),
             ("max_stale=1s", 999, Consistency::Stale),

@@ -135,11 +135,33 @@ pub struct Param {
     pub name: &'static str,
     /// The description in the OpenAPI document.
     pub description: &'static str,
+    /// The values that it accepts.
+    pub kind: ParamKind,
+}
+
+/// The values of a parameter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ParamKind {
+    /// Any text, which the handler parses.
+    Text,
+    /// True or false, where false means the same as leaving the parameter out. The pipeline removes a false flag from the request, so a
+    /// handler only tests whether it is present.
+    Flag,
+    /// True or false, and leaving the parameter out means something else. The handler reads the value.
+    Boolean,
 }
 
 impl Param {
     pub(crate) const fn new(name: &'static str, description: &'static str) -> Param {
-        Param { name, description }
+        Param { name, description, kind: ParamKind::Text }
+    }
+
+    pub(crate) const fn flag(name: &'static str, description: &'static str) -> Param {
+        Param { name, description, kind: ParamKind::Flag }
+    }
+
+    pub(crate) const fn boolean(name: &'static str, description: &'static str) -> Param {
+        Param { name, description, kind: ParamKind::Boolean }
     }
 }
 
@@ -147,7 +169,18 @@ impl Param {
 pub(crate) const DC: Param = Param::new("dc", "Name of this datacenter. Another one is refused.");
 /// The same for a route that crosses links.
 pub(crate) const LINKED_DC: Param = Param::new("dc", "Name of this datacenter, or of a linked one.");
-pub(crate) const PRETTY: Param = Param::new("pretty", "Indent the JSON.");
+pub(crate) const PRETTY: Param = Param::flag("pretty", "Indent the JSON.");
+pub(crate) const STALE: Param = Param::flag("stale", "Read the state of this node without delay; it may be outdated.");
+pub(crate) const CONSISTENT: Param = Param::flag("consistent", "Let a quorum confirm the leader before the read.");
+pub(crate) const LEADER: Param = Param::flag("leader", "Read the state of the leader.");
+pub(crate) const CACHED: Param = Param::flag(
+    "cached",
+    "Accept a response from an agent's cache. Servers ignore it and answer from their own state.",
+);
+pub(crate) const LEADER_REDIRECT: Param =
+    Param::flag("leader_redirect", "Respond with 307 and the leader's URL instead of forwarding the request.");
+/// The flags that clients may add to any request of the API.
+const COMMON_FLAGS: &[Param] = &[PRETTY, STALE, CONSISTENT, LEADER, CACHED, LEADER_REDIRECT];
 
 /// A route that still lacks its handler.
 #[derive(Clone, Copy)]
@@ -269,6 +302,12 @@ impl Route {
     pub(crate) fn checks_datacenter(&self) -> bool {
         let is_about_cluster = self.is_in_api() && self.template() != "/v1/openapi.json";
         self.has_param(DC) || (self.error_format == ErrorFormat::Json && is_about_cluster)
+    }
+
+    /// Returns the parameters that are true or false: those of the route, and those that the whole API shares.
+    pub fn boolean_params(&self) -> impl Iterator<Item = &'static Param> + use<> {
+        let common = if self.is_in_api() { COMMON_FLAGS } else { &[] };
+        self.params.iter().chain(common).filter(|param| param.kind != ParamKind::Text)
     }
 
     /// Returns whether the route has this parameter.

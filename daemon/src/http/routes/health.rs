@@ -3,12 +3,11 @@
 use crate::http::context::ApiRequest;
 use crate::http::filter::{CHECK_FIELDS, SERVICE_HEALTH_FIELDS};
 use crate::http::protocol::error::ApiError;
-use crate::http::protocol::query::parse_bool;
 use crate::http::read::Query;
-use crate::http::route::{Handler, LINKED_DC, PRETTY, Param, Route, RouteBuilder};
+use crate::http::route::{CACHED, Handler, LINKED_DC, PRETTY, Param, Route, RouteBuilder};
 use crate::http::routes::catalog::catalog_query;
 use crate::http::routes::catalog::query::LookupKind;
-use crate::http::routes::catalog::selection::{CACHED, FILTER, NEAR, NODE_META, TAG};
+use crate::http::routes::catalog::selection::{FILTER, NEAR, NODE_META, TAG};
 use konsul_state::{CheckStatus, Resource};
 use std::sync::Arc;
 
@@ -32,15 +31,15 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const SERVICE: Param = Param::new("service", "Name of the service.");
-const NODE: Param = Param::new("node", "Name of the host.");
+const NODE: Param = Param::new("node", "Name or id of the host.");
 const STATE: Param = Param::new("state", "any, passing, warning or critical.");
-const WITH_STATE: Param = Param::new(
+const WITH_STATE: Param = Param::flag(
     "with-state",
     "Add `State` to each instance: active, standby, failed, maintenance or stopped. If a check fails or warns, also \
      `FailingSince`, in milliseconds since 1970. Consul does not have this.",
 );
 pub(crate) const PASSING: Param =
-    Param::new("passing", "Only instances whose checks all pass, including those of their hosts.");
+    Param::flag("passing", "Only instances whose checks all pass, including those of their hosts.");
 
 fn service_health_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let name = request.name_in_path("Missing service name")?;
@@ -48,7 +47,7 @@ fn service_health_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiE
         request,
         LookupKind::ServiceHealth {
             name,
-            only_passing: wants_only_passing(request)?,
+            only_passing: request.query.has(PASSING.name),
             with_state: request.query.has(WITH_STATE.name),
         },
         SERVICE_HEALTH_FIELDS,
@@ -70,14 +69,11 @@ fn node_checks_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiErro
 fn checks_in_state_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?.to_ascii_lowercase();
     let status = CheckStatus::from_api_name(&state);
-    catalog_query(request, LookupKind::ChecksInState { status, is_any_status: state == "any" }, CHECK_FIELDS)
-}
-
-/// Returns the value of `passing`. Without a value the parameter means true, but unlike other parameters it can also be false.
-pub(crate) fn wants_only_passing(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
-    match request.query.first("passing") {
-        None => Ok(false),
-        Some(b"") => Ok(true),
-        Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing")),
+    // An empty list would say that all is well. Older clients know the state `unknown`, which no check has.
+    if status.is_none() && !matches!(state.as_str(), "any" | "unknown") {
+        return Err(ApiError::bad_request(format!(
+            "Invalid check state {state:?}: use any, passing, warning or critical"
+        )));
     }
+    catalog_query(request, LookupKind::ChecksInState { status, is_any_status: state == "any" }, CHECK_FIELDS)
 }

@@ -36,8 +36,8 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
 .params(&[LIST_ALL, WITHOUT_LOCKS])
 .handler(Handler::OnMember(|context, request, _| Box::pin(list_problems(context, request))))];
 
-const LIST_ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
-const WITHOUT_LOCKS: Param = Param::new("without-locks", "Omit keys that were ever locked from `changes`.");
+const LIST_ALL: Param = Param::flag("all", "List every problem, and not only the first hundred.");
+const WITHOUT_LOCKS: Param = Param::flag("without-locks", "Omit keys that were ever locked from `changes`.");
 
 /// Limits the work that scrapes cause, which need no token.
 const PROBLEM_COUNT_INTERVAL: Duration = Duration::from_secs(3);

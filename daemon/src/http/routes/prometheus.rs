@@ -13,7 +13,7 @@ use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_chec
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{newest_index, service_index, service_topics};
 use crate::http::routes::catalog::selection::{CatalogSelector, NODE_META, TAG};
-use crate::http::routes::health::{PASSING, wants_only_passing};
+use crate::http::routes::health::PASSING;
 use crate::watch::Topic;
 use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ fn targets_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let lookup = TargetsLookup {
         services: request.query.all_texts("service").filter(|name| !name.is_empty()).collect(),
         selection: CatalogSelector::from_request(request),
-        only_passing: wants_only_passing(request)?,
+        only_passing: request.query.has(PASSING.name),
         datacenter: request.datacenter.into(),
     };
     Ok(Arc::new(LookupQuery { lookup, pretty: request.wants_pretty() }))

@@ -5,7 +5,6 @@ use crate::audit::{Event, Outcome, event};
 use crate::http::agent_api::AgentApiContext;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::query::parse_bool;
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::Consistency;
 use crate::restart::reboot::{self, AssessmentRequest, BootRequest};
@@ -29,14 +28,14 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::AgentApi(|context, request, _| Box::pin(drain(context, request)))),
 ];
 
-const IS_COMPLETE: Param = Param::new("complete", "Name the services even while another host holds the lock.");
+const IS_COMPLETE: Param = Param::flag("complete", "Name the services even while another host holds the lock.");
 const BOOT_ID: Param = Param::new("boot", "The kernel's boot id.");
 const ONLY_BOOT_ID: Param =
     Param::new("boot", "Release only a lock that was taken during this boot, and keep the wait.");
 const TIME_LIMIT_MS: Param = Param::new("limit", "The milliseconds after which the reboot is a problem.");
-const IS_AUTOMATIC: Param = Param::new("automatic", "Apply the stricter rules of the timer.");
+const IS_AUTOMATIC: Param = Param::flag("automatic", "Apply the stricter rules of the timer.");
 const HOST: Param = Param::new("host", "Another host; only on a server.");
-const NEEDS_REBOOT: Param = Param::new("required", "Whether the host waits for the lock: `true` or `false`.");
+const NEEDS_REBOOT: Param = Param::boolean("required", "Whether the host waits for the lock: `true` or `false`.");
 
 const BOOT_ID_BYTES_MAX: usize = 64;
 
@@ -118,8 +117,7 @@ async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
 }
 
 async fn report_boot(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let parse = |text| parse_bool(text).ok_or_else(|| ApiError::bad_request("required has to be true or false"));
-    let needs_reboot = request.query.first(NEEDS_REBOOT.name).map(parse).transpose()?;
+    let needs_reboot = request.query.boolean(NEEDS_REBOOT.name)?;
     let boot = boot_request(context, request)?;
     Ok(request.respond_json(&reboot::report_boot(&context.cluster.consensus, boot, needs_reboot).await?))
 }

@@ -149,6 +149,8 @@ def session_create(dice: Dice, _host: str) -> Call:
         [{}, {"Checks": check_ids}, {"NodeChecks": check_ids}, {"NodeChecks": [], "ServiceChecks": [{"ID": check} for check in check_ids]}],
         {"Checks": check_ids, "NodeChecks": ["serfHealth"]},
         {"ServiceChecks": [{"ID": "ping"}]},
+        {"Checks": [], "NodeChecks": ["ping"]},
+        {"Behaviour": "delete"},
     )
     # No delay or TTL ends during a sequence.
     body = (
@@ -192,6 +194,7 @@ def kv_delete(dice: Dice, _host: str) -> Call:
         [key, f"{key}?cas={dice.pick([0, STALE_INDEX, f'<index:KV:{key}>'], 'x')}", f"{dice.pick(PREFIXES)}?recurse"],
         "",
         f"{key}?recurse&cas=1",
+        f"{dice.pick(PREFIXES)}?recurse={dice.pick(['false', 'odd'])}",
     )
     return Request("DELETE", f"kv/{path}"), reads.of_keys(dice)
 
@@ -216,11 +219,15 @@ def kv_operation(dice: Dice) -> Json:
         ],
         "odd",
     )
-    key = dice.pick(PREFIXES) if verb.endswith("tree") else dice.pick(KEYS, "")
+    key = dice.pick(PREFIXES, "") if verb.endswith("tree") else dice.pick(KEYS, "")
+    # Consul ignores a condition that does not belong to the verb. That ends the sequence, so it is rare.
+    has_index = 0.8 if verb.endswith(("cas", "index")) else 0.02
+    has_session = 0.8 if verb.endswith(("lock", "session")) else 0.02
     return {
         "KV": {"Verb": verb, "Key": key}
         | dice.some(0.5, Value=base64.b64encode(dice.pick([b"1", b"\xff", b""])).decode(), Flags=7)
-        | dice.some(0.8, Index=dice.pick([f"<index:KV:{key}>"] * 3 + [STALE_INDEX]), Session=dice.pick(SESSIONS, "bad"))
+        | dice.some(has_index, Index=dice.pick([f"<index:KV:{key}>"] * 3 + [STALE_INDEX]))
+        | dice.some(has_session, Session=dice.pick(SESSIONS, "bad"))
     }
 
 
@@ -236,7 +243,7 @@ def catalog_operation(dice: Dice, node: str) -> Json:
     if (kind, verb) == ("Node", "get") and dice.chance(0.3):
         row = {"ID": dice.pick(NODE_IDS)}
     index = f"<index:{kind}:{node}:{row.get('CheckID', row.get('ID', ''))}>"
-    row |= dice.some(0.8, ModifyIndex=dice.pick([index] * 3 + [STALE_INDEX]))
+    row |= dice.some(0.8 if verb.endswith("cas") else 0.04, ModifyIndex=dice.pick([index] * 3 + [STALE_INDEX]))
     return {kind: {"Verb": verb, kind: row} | ({"Node": node} if kind == "Service" else {})}
 
 

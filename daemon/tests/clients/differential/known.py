@@ -150,6 +150,57 @@ def hidden_object(d: Difference) -> object:
     return (is_by_id or is_host_alone) and statuses(d) == (200, 403) and d.request.token != "web"
 
 
+# Parameters that Consul ignores
+
+
+def operations(d: Difference) -> list[tuple[str, dict]]:
+    """Returns the kind and the fields of each operation, if this is the response to a transaction."""
+    return [member for element in d.request.body for member in element.items()] if d.request.path == "txn" else []
+
+
+@known("sets a flag", changes_state=True)
+def false_flag(d: Difference) -> object:
+    is_of_deletion = after(d, r"DELETE kv/.*recurse=(false|odd)")
+    return is_of_deletion or "stale=false&consistent" in d.request.path and "conflicting semantics" in texts(d)[0]
+
+
+@known("without a `Key`", changes_state=True)
+def tree_without_key(d: Difference) -> object:
+    is_empty_tree = any(op["Verb"].endswith("tree") and not op["Key"] for kind, op in operations(d) if kind == "KV")
+    return is_empty_tree and "Must provide key" in texts(d)[1]
+
+
+@known("`set` and `delete` ignore", changes_state=True)
+def index_as_condition(d: Difference) -> object:
+    is_conditional = any(op["Verb"] in ("set", "delete") and ("Index" in op or "ModifyIndex" in op.get(kind, {})) for kind, op in operations(d))
+    return is_conditional and "index is stale" in texts(d)[1]
+
+
+@known("that it does not check", changes_state=True)
+def unused_condition(d: Difference) -> object:
+    return operations(d) and "does not check" in texts(d)[1]
+
+
+@known("unknown fields of a session", changes_state=True)
+def unknown_field_of_session(d: Difference) -> object:
+    return asks(d, "session/create") and d.konsul.status == 400 and "Behaviour" in d.konsul.body
+
+
+@known("drops the checks", changes_state=True)
+def checks_of_session(d: Difference) -> object:
+    return after(d, r'session/create .*"Checks": \[\], "NodeChecks": \["ping"\]')
+
+
+@known("an unknown state")
+def unknown_state(d: Difference) -> object:
+    return asks(d, "health/state/odd") and d.konsul.status == 400
+
+
+@known("finds no checks or sessions")
+def host_by_id(d: Difference) -> object:
+    return asks(d, r"(health|session)/node/\w{8}-") and (d.in_consul == [] or statuses(d) == (200, 500))
+
+
 # Errors
 
 
@@ -170,7 +221,7 @@ def precedence(d: Difference) -> object:
     if statuses(d) == (400, 500):
         return "No path to datacenter" in d.in_konsul
     if statuses(d) == (500, 400):
-        return "boolean expression" in d.in_consul and "?passing" in d.in_konsul
+        return "boolean expression" in d.in_consul and "value for passing" in d.in_konsul
     return statuses(d) in ((403, 400), (403, 500), (400, 403), (500, 403), (403, 404), (403, 409), (404, 403))
 
 

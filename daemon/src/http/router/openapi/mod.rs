@@ -5,7 +5,10 @@ mod responses;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{ErrorFormat, ReadParamSupport, RequiredPermission, Route, WritesState};
+use crate::http::route::{
+    CONSISTENT, ErrorFormat, LEADER, LEADER_REDIRECT, Param, ParamKind, ReadParamSupport, RequiredPermission, Route,
+    STALE, WritesState,
+};
 use crate::http::router::ROUTES;
 use konsul_api::headers::REASON;
 use serde_json::{Map, Value, json};
@@ -92,42 +95,35 @@ fn permission_text(acl: RequiredPermission) -> String {
 }
 
 fn describe_parameters(route: &Route) -> Vec<Value> {
-    let of_writes: &[(&str, &str)] = if route.writes_state == WritesState::No { &[] } else { &[LEADER_REDIRECT_PARAM] };
-    let of_reads: &[(&str, &str)] = match route.read_params {
+    let of_writes: &[Param] = if route.writes_state == WritesState::No { &[] } else { &[LEADER_REDIRECT] };
+    let of_reads: &[Param] = match route.read_params {
         ReadParamSupport::Ignored | ReadParamSupport::ValidatedOnly => &[],
         ReadParamSupport::Consistency => &CONSISTENCY_PARAMS,
         ReadParamSupport::Blocking => &BLOCKING_PARAMS,
         ReadParamSupport::WaitForIndex => &WAIT_FOR_INDEX_PARAMS,
     };
     let variable = route.pattern.variable_name();
-    let own = route
-        .params
-        .iter()
-        .map(|param| describe_parameter(param.name, param.description, variable == Some(param.name)));
-    own.chain(of_writes.iter().chain(of_reads).map(|(name, about)| describe_parameter(name, about, false))).collect()
+    let params = route.params.iter().chain(of_writes).chain(of_reads);
+    params.map(|param| describe_parameter(param, variable == Some(param.name))).collect()
 }
 
-fn describe_parameter(name: &str, about: &str, is_in_path: bool) -> Value {
-    let schema = json!({ "type": "string" });
+fn describe_parameter(&Param { name, description, kind }: &Param, is_in_path: bool) -> Value {
+    let schema = match kind {
+        ParamKind::Text => json!({ "type": "string" }),
+        ParamKind::Flag | ParamKind::Boolean => json!({ "type": "boolean" }),
+    };
     if is_in_path {
-        return json!({ "name": name, "in": "path", "required": true, "schema": schema, "description": about });
+        return json!({ "name": name, "in": "path", "required": true, "schema": schema, "description": description });
     }
-    json!({ "name": name, "in": "query", "schema": schema, "allowEmptyValue": true, "description": about })
+    json!({ "name": name, "in": "query", "schema": schema, "allowEmptyValue": true, "description": description })
 }
 
-const LEADER_REDIRECT_PARAM: (&str, &str) =
-    ("leader_redirect", "1: respond with 307 and the leader's URL instead of forwarding the request.");
-const INDEX_PARAM: (&str, &str) = ("index", "Blocking query: respond when the index is greater than this.");
-const WAIT_PARAM: (&str, &str) = ("wait", "Maximum time of a blocking query, such as 30s. Default: 5m, at most 10m.");
-const STALE_PARAM: (&str, &str) = ("stale", "Read the state of this node without delay; it may be outdated.");
-const CONSISTENT_PARAM: (&str, &str) = ("consistent", "Let a quorum confirm the leader before the read.");
-const LEADER_PARAM: (&str, &str) = ("leader", "Read the state of the leader.");
-const CONSISTENCY_MODE_PARAM: (&str, &str) = ("consistency", "stale, leader or strong.");
-const MAX_STALE_PARAM: (&str, &str) =
-    ("max_stale", "Read the state of this node if its last contact to the leader is not older than this.");
-const CONSISTENCY_PARAMS: [(&str, &str); 5] =
-    [STALE_PARAM, CONSISTENT_PARAM, LEADER_PARAM, CONSISTENCY_MODE_PARAM, MAX_STALE_PARAM];
-const BLOCKING_PARAMS: [(&str, &str); 7] =
-    [INDEX_PARAM, WAIT_PARAM, STALE_PARAM, CONSISTENT_PARAM, LEADER_PARAM, CONSISTENCY_MODE_PARAM, MAX_STALE_PARAM];
-const WAIT_FOR_INDEX_PARAMS: [(&str, &str); 2] =
-    [("index", "Wait until this node has applied the entry with this index."), WAIT_PARAM];
+const INDEX: Param = Param::new("index", "Blocking query: respond when the index is greater than this.");
+const WAIT: Param = Param::new("wait", "Maximum time of a blocking query, such as 30s. Default: 5m, at most 10m.");
+const CONSISTENCY_MODE: Param = Param::new("consistency", "stale, leader or strong.");
+const MAX_STALE: Param =
+    Param::new("max_stale", "Read the state of this node if its last contact to the leader is not older than this.");
+const CONSISTENCY_PARAMS: [Param; 5] = [STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
+const BLOCKING_PARAMS: [Param; 7] = [INDEX, WAIT, STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
+const WAIT_FOR_INDEX_PARAMS: [Param; 2] =
+    [Param::new("index", "Wait until this node has applied the entry with this index."), WAIT];

@@ -153,8 +153,8 @@ pub(crate) const ROUTES: &[Route] = &[
 const MODE: Param =
     Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
 const TOKEN_ACCESSOR: Param = Param::new("token", "The accessor of the token, not its secret.");
-const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
-const IMPORTED_TOKEN: Param = Param::new(
+const EXPANDED: Param = Param::flag("expanded", "Also return the roles and policies of the token, with their rules.");
+const IMPORTED_TOKEN: Param = Param::flag(
     token::IMPORTED_PARAM,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
@@ -169,7 +169,7 @@ const POLICY_FILTER: Param = Param::new("policy", "Only those that have the poli
 const ROLE_FILTER: Param = Param::new("role", "Only those that have the role with this id.");
 const TOKEN_METHOD_FILTER: Param = Param::new("authmethod", "Only those from a login with this auth method.");
 const SERVICE_FILTER: Param = Param::new("servicename", "Only those that have the identity of this service.");
-const HIDE_SECRETS: Param = Param::new("hide-secrets", "Return no secrets, whatever the client may see.");
+const HIDE_SECRETS: Param = Param::flag("hide-secrets", "Return no secrets, whatever the client may see.");
 const RULE_METHOD_FILTER: Param = Param::new("authmethod", "Only those of this auth method.");
 const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
 const BINDING_RULE_ID: Param = Param::new("rule", "The id of the binding rule.");

@@ -7,7 +7,6 @@ use crate::http::context::ApiRequest;
 use crate::http::filter::{Filter, MATCH_TIME_MAX, MEMBER_FIELDS, RegexTimeBudget};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::empty_ok;
-use crate::http::protocol::query::parse_bool;
 use konsul_api::agent::AgentMember;
 
 /// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect. Returns when the
@@ -30,6 +29,11 @@ pub(super) async fn leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>
 
 /// Succeeds if the address or name belongs to a member, because all members know each other already. A new node joins with a token instead.
 pub(super) async fn join(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    if request.query.has("wan") {
+        return Err(ApiError::bad_request(
+            "wan is not supported, because datacenters share no members; use `konsulctl cluster link`",
+        ));
+    }
     let wanted = String::from_utf8_lossy(request.path_suffix);
     if context.servers.members(request).await?.iter().any(|member| has_name_or_address(member, &wanted)) {
         return Ok(empty_ok());
@@ -78,7 +82,7 @@ pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiR
 /// Removes a failed member.
 pub(super) async fn force_leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     // With `wan`, the client wants the member to stay in its own cluster, so the request must not remove it.
-    if request.query.first("wan").is_some_and(|value| parse_bool(value) != Some(false)) {
+    if request.query.has("wan") {
         return Err(ApiError::bad_request(
             "wan is not supported, because datacenters share no members; use `konsulctl cluster unlink`",
         ));
@@ -97,7 +101,7 @@ pub(super) async fn list_members(context: AgentApiContext<'_>, request: &ApiRequ
     let guard = context.servers.cached_permissions(request).await?;
     members.retain(|member| guard.may_see_node(&member.name));
     // Consul's WAN pool has only servers, whose names end with their datacenter.
-    if !request.query.text("wan").is_empty() {
+    if request.query.has("wan") {
         members.retain(|member| member.tags.get("role").is_some_and(|role| role == "consul"));
         for member in &mut members {
             member.name = format!("{}.{}", member.name, request.datacenter);

@@ -20,7 +20,6 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::json;
-use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::route::{
     DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
     ready_future,
@@ -108,7 +107,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::AgentApi(|context, request, _| Box::pin(control::leave(context, request)))),
     local_put_route("/v1/agent/join/{address}", "Confirm that a node is a member; a new one joins with a token")
         .permission(RequiredPermission::Write(Resource::Agent))
-        .params(&[ADDRESS])
+        .params(&[ADDRESS, UNSUPPORTED_WAN])
         .handler(Handler::AgentApi(|context, request, _| Box::pin(control::join(context, request)))),
     local_put_route("/v1/agent/force-leave/{node}", "Remove a failed member")
         .permission(RequiredPermission::Write(Resource::Operator))
@@ -137,15 +136,15 @@ const FILTER: Param = Param::new("filter", "Return only elements that match this
 const HEALTH_FORMAT: Param = Param::new("format", "`text`: return only the status.");
 const METRICS_FORMAT: Param =
     Param::new("format", "`prometheus`: as text for Prometheus. Its header `Accept` has the same effect.");
-const MEMBERS_WAN: Param = Param::new("wan", "Return only the servers, with the datacenter in their names.");
+const MEMBERS_WAN: Param = Param::flag("wan", "Return only the servers, with the datacenter in their names.");
 const REPLACE_CHECKS: Param =
-    Param::new("replace-existing-checks", "Remove the checks that the body does not contain.");
+    Param::flag("replace-existing-checks", "Remove the checks that the body does not contain.");
 const FILE_FORMAT: Param = Param::new("format", "The body is a file with definitions: `json`, `toml` or `hcl`.");
-const ENABLE_MAINTENANCE: Param = Param::new("enable", "`true` begins the maintenance, `false` ends it.");
+const ENABLE_MAINTENANCE: Param = Param::boolean("enable", "`true` begins the maintenance, `false` ends it.");
 const MAINTENANCE_REASON: Param = Param::new("reason", "Shown in the notes of the check.");
 const CHECK_NOTE: Param = Param::new("note", "The output of the check.");
-const PRUNE: Param = Param::new("prune", "Accepted without effect, because removed nodes are not listed.");
-const UNSUPPORTED_WAN: Param = Param::new("wan", "Refused, because Konsul has no pool of several datacenters.");
+const PRUNE: Param = Param::flag("prune", "Accepted without effect, because removed nodes are not listed.");
+const UNSUPPORTED_WAN: Param = Param::flag("wan", "Refused, because Konsul has no pool of several datacenters.");
 const CONTENT_HASH: Param = Param::new("hash", "Wait until the content has another hash than this.");
 
 /// A route that changes something on this node. Such a request is never forwarded to the leader, because it is about this host.
@@ -205,8 +204,7 @@ fn encode_json(response: &impl serde::Serialize) -> Vec<u8> {
 
 /// Returns whether the request begins or ends maintenance.
 fn enable_param(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
-    let text = request.query.first("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
-    parse_bool(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {}", quoted(text))))
+    request.query.boolean(ENABLE_MAINTENANCE.name)?.ok_or_else(|| ApiError::bad_request("Missing value for enable"))
 }
 
 impl From<ChecksError> for ApiError {

@@ -67,17 +67,17 @@ pub(crate) const ROUTES: &[Route] = &[
 const ROWS_HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
 const ROWS_VERSION: Param = Param::new("version", "The newest cluster version that the host supports.");
 const HAS_CHOSEN_ADDRESS: Param =
-    Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
+    Param::flag("chosen", "The host has chosen its address, which may differ from that of the connection.");
 const KNOWN_CLUSTER_INFO: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
 const PROCESS_AGE_MS: Param = Param::new("age", "The time since that start, in milliseconds.");
 const ENDED_PROCESSES: Param =
     Param::new("ended", "The numbers of the processes before it that have stopped in order, separated by commas.");
-const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
+const STALE: Param = Param::flag("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
-pub(crate) const WEIGHTS: Param = Param::new("weights", "Required. It shows that the host can read the response.");
+pub(crate) const WEIGHTS: Param = Param::flag("weights", "Required. It shows that the host can read the response.");
 pub(crate) const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
 pub(crate) const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");

@@ -18,12 +18,13 @@ use crate::http::filter::{CATALOG_SERVICE_FIELDS, Field, Filter, NODE_FIELDS, SE
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::read::Query;
 use crate::http::route::{
-    DC, Handler, LINKED_DC, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+    CACHED, DC, Handler, LINKED_DC, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder,
+    ready_future,
 };
 use konsul_state::Resource;
 use lookup::LookupQuery;
 use query::{CatalogLookup, LookupKind};
-use selection::{CACHED, CatalogSelector, FILTER, NEAR, NODE_META, TAG};
+use selection::{CatalogSelector, FILTER, NEAR, NODE_META, TAG};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[

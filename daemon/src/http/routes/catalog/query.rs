@@ -48,7 +48,7 @@ pub(crate) enum LookupKind {
 }
 
 /// Returns whether this name of a host can also be the id of one.
-fn may_be_node_id(name: &str) -> bool {
+pub(crate) fn may_be_node_id(name: &str) -> bool {
     uuid::Uuid::try_parse(name).is_ok()
 }
 
@@ -80,12 +80,20 @@ pub(crate) fn service_index(view: &View, guard: &AclGuard, name: &str) -> Result
     if guard.hides(Resource::Service, name) { Ok(guard.index_of_hidden()) } else { view.service_index(name) }
 }
 
-/// Returns whether the guard hides the host with this name or id, which need not exist.
-fn hides_node(view: &View, guard: &AclGuard, name: &str) -> Result<bool, StateError> {
-    if may_be_node_id(name) && !guard.allows_all() && view.node(name)?.is_none() {
-        return Ok(guard.hides_id(Resource::Node, view.node_with_id(name)?.map(|row| row.value.name)));
+/// Returns the host with this name or id.
+pub(crate) fn find_node<'v>(view: &'v View, name: &str) -> Result<Option<Row<Node<'v>>>, StateError> {
+    match view.node(name)? {
+        None if may_be_node_id(name) => view.node_with_id(name),
+        named => Ok(named),
     }
-    Ok(guard.hides(Resource::Node, name))
+}
+
+/// Returns whether the guard hides this resource of the host with this name or id, which need not exist.
+pub(crate) fn hides_node(view: &View, guard: &AclGuard, resource: Resource, name: &str) -> Result<bool, StateError> {
+    if may_be_node_id(name) && !guard.allows_all() && view.node(name)?.is_none() {
+        return Ok(guard.hides_id(resource, view.node_with_id(name)?.map(|row| row.value.name)));
+    }
+    Ok(guard.hides(resource, name))
 }
 
 impl Lookup for CatalogLookup {
@@ -109,6 +117,9 @@ impl Lookup for CatalogLookup {
             LookupKind::ChecksInState { .. } if self.selection.depends_on_hosts() => {
                 vec![table_topic(WatchKind::Checks), table_topic(WatchKind::Nodes)]
             }
+            LookupKind::ChecksOfNode { name } if may_be_node_id(name) => {
+                vec![table_topic(WatchKind::Checks), table_topic(WatchKind::Nodes)]
+            }
             LookupKind::ChecksOfNode { .. } | LookupKind::ChecksInState { .. } => vec![table_topic(WatchKind::Checks)],
         }
     }
@@ -125,10 +136,12 @@ impl Lookup for CatalogLookup {
             LookupKind::Service { name }
             | LookupKind::ServiceHealth { name, .. }
             | LookupKind::ChecksOfService { name } => service_index(view, guard, name),
-            LookupKind::Node { name } | LookupKind::NodeServices { name } if hides_node(view, guard, name)? => {
+            LookupKind::Node { name } | LookupKind::NodeServices { name } | LookupKind::ChecksOfNode { name }
+                if hides_node(view, guard, Resource::Node, name)? =>
+            {
                 Ok(guard.index_of_hidden())
             }
-            LookupKind::ChecksOfNode { name } if guard.hides(Resource::Node, name) => Ok(guard.index_of_hidden()),
+            LookupKind::ChecksOfNode { name } if may_be_node_id(name) => Ok(nodes()?.max(checks()?)),
             LookupKind::Services | LookupKind::Node { .. } | LookupKind::NodeServices { .. } => {
                 Ok(nodes()?.max(services()?))
             }
@@ -343,6 +356,7 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
+        let name = find_node(view, name)?.map_or(name, |node| node.value.name);
         if view.node_rows_exceed(name, page.rows_max())? {
             return Err(LookupError::LimitExceeded);
         }
@@ -409,11 +423,7 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        let node = match view.node(name)? {
-            None if may_be_node_id(name) => view.node_with_id(name)?,
-            named => named,
-        };
-        let Some(node) = node.filter(|node| guard.may_see_node(node.value.name)) else {
+        let Some(node) = find_node(view, name)?.filter(|node| guard.may_see_node(node.value.name)) else {
             page.write_literal(match format {
                 ServicesFormat::ObjectById => "null",
                 ServicesFormat::List => "{\"Node\":null,\"Services\":null}",

@@ -21,7 +21,7 @@ use konsul_state::{
 /// How often a registration is tried if the host changes the same rows at the same time.
 const CONFLICT_TRIES_MAX: u32 = 20;
 
-pub(super) const COMPARE_URLS: Param = Param::new(
+pub(super) const COMPARE_URLS: Param = Param::flag(
     "compare-urls",
     "Return whether the stored checks have these URLs, including their passwords. Needs `node:write` for the host.",
 );

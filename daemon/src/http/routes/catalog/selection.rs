@@ -14,8 +14,6 @@ pub(crate) const NEAR: Param = Param::new(
      answering host, `_ip` the one with the address of the client.",
 );
 pub(crate) const FILTER: Param = Param::new("filter", "Return only elements that match this expression.");
-pub(crate) const CACHED: Param =
-    Param::new("cached", "Accept a response from an agent's cache. Servers ignore it and answer from their own state.");
 
 /// The tags and metadata that a service and its host must have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

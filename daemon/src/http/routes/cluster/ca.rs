@@ -27,7 +27,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const COMPROMISED: Param =
-    Param::new("compromised", "HTTPS clients that trust only an earlier CA can no longer verify the servers.");
+    Param::flag("compromised", "HTTPS clients that trust only an earlier CA can no longer verify the servers.");
 
 impl MemberContext {
     /// Creates the CA of a single node that has not needed one yet.

@@ -27,7 +27,7 @@ const fn route(method: Method) -> Route {
         .handler(Handler::OnMember(|context, request, body| Box::pin(write(context, request, body))))
 }
 
-const UNDOABLE: Param = Param::new(
+const UNDOABLE: Param = Param::flag(
     "undoable",
     "Keep the old values in the history, also of keys that this client created a moment ago. If it cannot keep the values of \
      the deleted keys, change nothing. Not for `delete-tree`.",

@@ -34,7 +34,7 @@ pub(crate) const ROUTES: &[Route] = &[
 
 const PATH_TEMPLATE: &str = "/v1/cluster/history/{key}";
 const KEY: Param = Param::new("key", "A key, or a prefix.");
-const RECURSE: Param = Param::new("recurse", "Every key that starts with the path.");
+const RECURSE: Param = Param::flag("recurse", "Every key that starts with the path.");
 const LIMIT: Param = Param::new("limit", "Maximum number of changes of a prefix, up to 1000 [default: 100].");
 const BEFORE_INDEX: Param = Param::new("before", "Only changes of a prefix with a lower index.");
 const BEFORE_KEY: Param = Param::new(
@@ -43,14 +43,14 @@ const BEFORE_KEY: Param = Param::new(
      change in one page select the next page. The last page is empty.",
 );
 const SINCE_MS: Param = Param::new("since", "Only changes of a prefix after this time, in milliseconds since 1970.");
-const FULL_VALUES: Param = Param::new("full", "Add the old values to a list, and those over 64 KiB.");
-const GROUPED: Param = Param::new(
+const FULL_VALUES: Param = Param::flag("full", "Add the old values to a list, and those over 64 KiB.");
+const GROUPED: Param = Param::flag(
     "grouped",
     "One change for all that a client changed within a minute in one top-level prefix, or deleted at once. Its `group` \
      has the number of keys, and the position of the oldest change for `before` and `before_key`.",
 );
 const STOP_KEEPING_VALUES: Param =
-    Param::new("always", "Keep no old values from now on; `false`: keep them again, and delete none.");
+    Param::boolean("always", "Keep no old values from now on; `false`: keep them again, and delete none.");
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
@@ -233,12 +233,7 @@ async fn forget_old_values(context: &MemberContext, request: &ApiRequest<'_>) ->
     let path = request.path_suffix;
     let is_tree = request.query.has("recurse");
     check_key(path, is_tree)?;
-    let keeps_future_history = match request.query.first("always") {
-        None => None,
-        Some(b"" | b"true") => Some(false),
-        Some(b"false") => Some(true),
-        Some(other) => return Err(ApiError::bad_request(format!("always: {} is not true or false", quoted(other)))),
-    };
+    let keeps_future_history = request.query.boolean(STOP_KEEPING_VALUES.name)?.map(|stops| !stops);
     if keeps_future_history.is_none() && !context.cluster.consensus.state().view()?.has_kv_history()? {
         // Nothing was kept yet.
         return Ok(bool_response(true, request.wants_pretty()));

@@ -63,18 +63,18 @@ const CAS_DELETE: Param = Param::new("cas", "Delete only if the key's ModifyInde
 const FLAGS: Param = Param::new("flags", "An unsigned number that is stored with the value.");
 const ACQUIRE: Param = Param::new("acquire", "Acquire the lock for this session.");
 const RELEASE: Param = Param::new("release", "Release the lock of this session.");
-const RECURSE_GET: Param = Param::new("recurse", "Every entry whose key starts with the path.");
-const RECURSE_DELETE: Param = Param::new("recurse", "Delete every key that starts with the path.");
-const KEYS: Param = Param::new("keys", "Only the keys that start with the path.");
+const RECURSE_GET: Param = Param::flag("recurse", "Every entry whose key starts with the path.");
+const RECURSE_DELETE: Param = Param::flag("recurse", "Delete every key that starts with the path.");
+const KEYS: Param = Param::flag("keys", "Only the keys that start with the path.");
 const SEPARATOR: Param = Param::new("separator", "Cut each key after the first separator behind the prefix.");
-const LITERAL_KEY: Param = Param::new(
+const LITERAL_KEY: Param = Param::flag(
     konsul_api::kv::LITERAL_KEY_PARAMETER,
     "Use the key exactly as in the path, decoded once, even if it begins with `/` or contains `//`, `.`, `..` or \
      unprintable characters. Escape its slashes (%2F), so that libraries and proxies do not change the path.",
 );
 const UNDOABLE: Param =
-    Param::new("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
-const RAW: Param = Param::new("raw", "Return the value itself instead of JSON.");
+    Param::flag("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
+const RAW: Param = Param::flag("raw", "Return the value itself instead of JSON.");
 const KEY_LENGTH: Param = Param::new("key_bytes", "The length of the key.");
 const VALUE_LENGTH: Param = Param::new("value_bytes", "The length of the value.");
 

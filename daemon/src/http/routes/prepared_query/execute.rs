@@ -6,7 +6,7 @@ use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
-use crate::http::protocol::query::{parse_bool, quoted};
+use crate::http::protocol::query::quoted;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::routes::catalog::checks::{select_usable, write_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
@@ -34,7 +34,7 @@ pub(super) struct ExecuteQuery {
 
 impl ExecuteQuery {
     pub(super) fn from_request(request: &ApiRequest<'_>, name: &[u8]) -> Result<ExecuteQuery, ApiError> {
-        if request.query.first("connect").and_then(parse_bool) == Some(true) {
+        if request.query.has("connect") {
             return Err(ApiError::bad_request(
                 "connect is not supported, because Konsul has no service mesh; leave it out",
             ));

@@ -59,7 +59,7 @@ const LIST_PATH: &str = "/v1/query";
 const ITEM_PATH: &str = "/v1/query/{query}";
 const QUERY_ID: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
 pub(crate) const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
-const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
+const CONNECT: Param = Param::flag("connect", "`true` is refused, because Konsul has no service mesh.");
 
 fn parse_read_request(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let pretty = request.wants_pretty();

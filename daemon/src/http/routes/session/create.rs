@@ -51,7 +51,6 @@ impl Default for NewSession {
 
 impl Object<'_> for NewSession {
     const GO_NAME: &'static str = "Session";
-    const IGNORES_UNKNOWN: bool = true;
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Name", &mut self.name, "A name for operators.");
@@ -69,13 +68,15 @@ impl Object<'_> for NewSession {
         list.field("NodeChecks", &mut self.node_checks, about);
         list.field("ServiceChecks", &mut self.service_checks, "The same for checks of services on the host.");
         list.field("Checks", &mut self.checks, "The same as `NodeChecks`, for older clients.");
+        // Some clients send the type that they also use for responses.
+        list.ignored_fields::<String>(&["ID"]);
+        list.ignored_fields::<u64>(&["CreateIndex", "ModifyIndex"]);
         list.enterprise_scope_fields();
     }
 }
 
 impl Object<'_> for ServiceCheck {
     const GO_NAME: &'static str = "ServiceCheck";
-    const IGNORES_UNKNOWN: bool = true;
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the check.");
@@ -89,7 +90,7 @@ impl Object<'_> for ServiceCheck {
 }
 
 impl NewSession {
-    /// Parses the body. `own_node` is the host of the session if the body names none. Unknown fields are ignored, as in Consul.
+    /// Parses the body. `own_node` is the host of the session if the body names none.
     pub(super) fn parse(body: &[u8], own_node: &str) -> Result<NewSession, JsonError> {
         let mut session = if body.is_empty() { NewSession::default() } else { object::parse_body(body)? };
         session.node.get_or_insert_with(|| own_node.to_owned());
@@ -97,12 +98,12 @@ impl NewSession {
         Ok(session)
     }
 
-    /// Settles the two fields for checks, which both have a default. If the older `Checks` is empty, the session has no host checks. If it
-    /// has only its default, or if `NodeChecks` is empty, `NodeChecks` applies.
+    /// Settles the two fields for checks, which both have `serfHealth` as their default. If one of them is empty, the other one loses its
+    /// default. Any other check that the client names stays.
     fn normalize_checks(&mut self) {
-        if self.checks.is_empty() {
+        if self.checks.is_empty() && self.node_checks == [SERF_HEALTH] {
             self.node_checks.clear();
-        } else if self.checks == [SERF_HEALTH] || self.node_checks.is_empty() {
+        } else if self.checks == [SERF_HEALTH] {
             self.checks.clear();
         }
     }
@@ -187,7 +188,7 @@ mod tests {
     #[test]
     fn a_session_created_without_a_body_has_consuls_defaults() {
         let nothing = r#"{"Name":null,"Node":null,"LockDelay":null,"TTL":null,"ServiceChecks":null}"#;
-        for body in ["", "null", "{}", r#"{"Unknown":1}"#, nothing] {
+        for body in ["", "null", "{}", r#"{"ID":null,"CreateIndex":0}"#, nothing] {
             let session = parsed(body);
             let checked = session.validate([1; 16], TTL_MIN).unwrap();
             assert_eq!((checked.node, checked.lock_delay_ns, checked.ttl_ms), ("n1", 15_000_000_000, 0), "{body}");
@@ -204,7 +205,8 @@ mod tests {
             (r#"{"Checks":null}"#, "[] []"),
             (r#"{"Checks":["serfHealth"]}"#, r#"[] ["serfHealth"]"#),
             (r#"{"checks":["web"]}"#, r#"["web"] ["serfHealth"]"#),
-            (r#"{"Checks":["web"],"NodeChecks":[]}"#, "[] []"),
+            (r#"{"Checks":["web"],"NodeChecks":[]}"#, r#"["web"] []"#),
+            (r#"{"Checks":[],"NodeChecks":["disk"]}"#, r#"[] ["disk"]"#),
             (r#"{"NodeChecks":["disk"]}"#, r#"[] ["disk"]"#),
         ];
         for (body, expected) in table {
@@ -245,6 +247,8 @@ mod tests {
         }
         let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).validate([1; 16], TTL_MIN).unwrap().ttl_ms;
         assert_eq!((ttl("0s"), ttl("10s"), ttl("24h"), ttl("1m30s")), (0, 10_000, 86_400_000, 90_000));
+        let misspelled = NewSession::parse(br#"{"Behaviour":"delete"}"#, "n1").unwrap_err().to_string();
+        assert!(misspelled.contains("Behaviour"), "{misspelled}");
         let broken = NewSession::parse(b"{bad", "n1").unwrap_err().to_string();
         assert_eq!(broken, "invalid character 'b' looking for beginning of object key string");
     }

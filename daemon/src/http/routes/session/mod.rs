@@ -53,7 +53,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const SESSION: Param = Param::new("session", "The UUID of the session.");
-const NODE: Param = Param::new("node", "Name of the host.");
+const NODE: Param = Param::new("node", "Name or id of the host.");
 
 /// A session consists of a few names; the state accepts no more than this.
 const BODY_LIMIT: BodyLimit =

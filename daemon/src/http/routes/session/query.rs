@@ -3,9 +3,10 @@
 use super::id;
 use crate::acl::AclGuard;
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, ResponseWriter};
+use crate::http::routes::catalog::query::{find_node, hides_node, may_be_node_id};
 use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
-use konsul_state::{Index, Resource, Row, StateError, View, WatchKind};
+use konsul_state::{CatalogTable, Index, Resource, Row, StateError, View, WatchKind};
 
 /// A read of sessions.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -19,6 +20,9 @@ impl Lookup for SessionLookup {
     fn watch_topics(&self) -> Vec<Topic> {
         match self {
             SessionLookup::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
+            SessionLookup::OfNode(node) if may_be_node_id(node) => {
+                vec![Topic::prefix(WatchKind::Sessions, b""), Topic::prefix(WatchKind::Nodes, b"")]
+            }
             SessionLookup::OfNode(_) | SessionLookup::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
         }
     }
@@ -38,7 +42,12 @@ impl Lookup for SessionLookup {
                     None => view.session_index(),
                 }
             }
-            SessionLookup::OfNode(node) if guard.hides(Resource::Session, node) => Ok(guard.index_of_hidden()),
+            SessionLookup::OfNode(node) if hides_node(view, guard, Resource::Session, node)? => {
+                Ok(guard.index_of_hidden())
+            }
+            SessionLookup::OfNode(node) if may_be_node_id(node) => {
+                Ok(view.session_index()?.max(view.catalog_index(CatalogTable::Nodes)?))
+            }
             SessionLookup::OfNode(_) | SessionLookup::All => view.session_index(),
         }
     }
@@ -48,7 +57,7 @@ impl Lookup for SessionLookup {
             SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
             SessionLookup::OfNode(node) => {
                 page.check_row_count(view.session_count()?)?;
-                view.sessions_of_node(node)?
+                view.sessions_of_node(find_node(view, node)?.map_or(node, |row| row.value.name))?
             }
             SessionLookup::All => {
                 page.check_row_count(view.session_count()?)?;

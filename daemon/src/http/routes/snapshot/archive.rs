@@ -84,11 +84,11 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::OnMember(|context, request, body| Box::pin(record_backup_result(context, request, body)))),
 ];
 
-const DRY_RUN: Param = Param::new("dry-run", "Verify everything, report what would change, and change nothing.");
+const DRY_RUN: Param = Param::flag("dry-run", "Verify everything, report what would change, and change nothing.");
 const ALLOW_CLUSTER_CHANGE: Param =
-    Param::new("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
+    Param::flag("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
 const ALLOW_DATACENTER_CHANGE: Param =
-    Param::new("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
+    Param::flag("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
 const ONLY_ACL_OBJECTS: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACCESSOR`; may be repeated.");
 
 impl Object<'_> for BackupReport {

@@ -116,10 +116,11 @@ impl ParsedCatalogOp {
         let index = self.modify_index();
         let verb = match self.verb.as_str() {
             "get" => CatalogVerb::Get,
-            "set" => CatalogVerb::Set,
-            "cas" => CatalogVerb::Cas(index),
-            "delete" => CatalogVerb::Delete,
-            "delete-cas" => CatalogVerb::DeleteCas(index),
+            // As for keys, an index other than 0 is a condition.
+            "set" if index == 0 => CatalogVerb::Set,
+            "set" | "cas" => CatalogVerb::Cas(index),
+            "delete" if index == 0 => CatalogVerb::Delete,
+            "delete" | "delete-cas" => CatalogVerb::DeleteCas(index),
             other => return Err(format!("unknown {} verb {}", self.row.kind_name(), quoted(other.as_bytes()))),
         };
         if verb != CatalogVerb::Get
@@ -174,6 +175,19 @@ mod tests {
         };
         assert_eq!((verb, node, row.id), (CatalogVerb::Cas(7), "n1", "web"));
         assert!(service.is_write() && !op::<CheckBody>(r#"{"Verb":"get"}"#).is_write());
+    }
+
+    #[test]
+    fn a_modify_index_makes_set_and_delete_conditional() {
+        for (verb, index, expected) in [
+            ("set", 0, CatalogVerb::Set),
+            ("set", 7, CatalogVerb::Cas(7)),
+            ("delete", 0, CatalogVerb::Delete),
+            ("delete", 7, CatalogVerb::DeleteCas(7)),
+        ] {
+            let node = op::<NodeBody>(&format!(r#"{{"Verb":"{verb}","Node":{{"Node":"n","ModifyIndex":{index}}}}}"#));
+            assert!(matches!(node.to_txn_op(), Ok(TxnOp::Catalog(op)) if op.verb == expected), "{verb} {index}");
+        }
     }
 
     #[test]

@@ -64,6 +64,25 @@ pub(super) fn check_sizes(ops: &[Op<'_>], ops_max: usize, value_bytes_max: u64) 
     Ok(())
 }
 
+impl KvOp<'_> {
+    /// Returns the error if the operation has an index or a session that its verb would not check.
+    fn unused_condition_error(&self) -> Option<String> {
+        let verb = &*self.verb;
+        let (field, check) =
+            if self.index != 0 && !matches!(verb, b"set" | b"cas" | b"delete" | b"delete-cas" | b"check-index") {
+                ("Index", "check-index")
+            } else if !self.session.is_empty() && !matches!(verb, b"lock" | b"unlock" | b"check-session") {
+                ("Session", "check-session")
+            } else {
+                return None;
+            };
+        Some(format!(
+            "KV verb {} does not check {field}; leave it out, or move it to a {check} operation",
+            query::quoted(verb)
+        ))
+    }
+}
+
 impl Op<'_> {
     pub(super) fn is_write(&self) -> bool {
         match self {
@@ -85,17 +104,21 @@ impl Op<'_> {
         let KvOp { key, value, flags, index, session, .. } = op;
         let flags = *flags;
         let index = *index;
-        if key.is_empty() && *op.verb != *b"delete-tree" {
+        if key.is_empty() {
             return Err("Must provide key".to_owned());
+        }
+        if let Some(text) = op.unused_condition_error() {
+            return Err(text);
         }
         if let Some(text) = kv::key_length_error(key) {
             return Err(text);
         }
         Ok(PlannedOp::Executable(match &*op.verb {
-            b"set" => TxnOp::Write(KvWrite::Set { key, value, flags }),
-            b"cas" => TxnOp::Write(KvWrite::Cas { key, value, flags, index }),
-            b"delete" => TxnOp::Write(KvWrite::Delete { key }),
-            b"delete-cas" => TxnOp::Write(KvWrite::DeleteCas { key, index }),
+            // Clients send the index 0 if they have none. Any other index is a condition.
+            b"set" if index == 0 => TxnOp::Write(KvWrite::Set { key, value, flags }),
+            b"set" | b"cas" => TxnOp::Write(KvWrite::Cas { key, value, flags, index }),
+            b"delete" if index == 0 => TxnOp::Write(KvWrite::Delete { key }),
+            b"delete" | b"delete-cas" => TxnOp::Write(KvWrite::DeleteCas { key, index }),
             b"delete-tree" => TxnOp::Write(KvWrite::DeleteTree { prefix: key }),
             b"get" => TxnOp::Get { key },
             b"get-or-empty" => return Ok(PlannedOp::GetOrEmpty(key)),
@@ -197,7 +220,7 @@ fn key_exists_after(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
     }
 }
 
-/// Parses the operations in the body. An operation without any known field is ignored, as in Consul.
+/// Parses the operations in the body. An empty element is ignored, as in Consul.
 pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     let body = json::parse(text)?;
     let wrong = || format!("json: cannot unmarshal {} into Go value of type api.TxnOps", body.kind().name());
@@ -206,7 +229,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     while let Some(element) = elements.next_element() {
         let element = OpEnvelope::read(element, FieldContext::for_whole_body(NameMatching::AnyCase))
             .map_err(|wrong| wrong.to_string())?;
-        ops.extend(element.into_op());
+        ops.extend(element.into_op()?);
     }
     Ok(ops)
 }
@@ -232,16 +255,14 @@ impl<'b> Object<'b> for OpEnvelope<'b> {
 }
 
 impl<'b> OpEnvelope<'b> {
-    fn into_op(self) -> Option<Op<'b>> {
-        if let Some(op) = self.kv {
-            Some(Op::Kv(op))
-        } else if let Some(op) = self.node {
-            Some(Op::Catalog(op.into()))
-        } else if let Some(op) = self.service {
-            Some(Op::Catalog(op.into()))
-        } else {
-            self.check.map(|op| Op::Catalog(op.into()))
+    fn into_op(self) -> Result<Option<Op<'b>>, String> {
+        let catalog = [self.node.map(Into::into), self.service.map(Into::into), self.check.map(Into::into)];
+        let mut ops = self.kv.map(Op::Kv).into_iter().chain(catalog.into_iter().flatten().map(Op::Catalog));
+        let op = ops.next();
+        if ops.next().is_some() {
+            return Err("an element has several of KV, Node, Service and Check; give each operation its own".to_owned());
         }
+        Ok(op)
     }
 }
 
@@ -250,10 +271,14 @@ impl<'b> Object<'b> for KvOp<'b> {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         list.schema_only_enum_field("Verb", &mut self.verb, &VERBS, "What the operation does.");
-        list.field("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
+        list.field("Key", &mut self.key, "The key, or the prefix for the tree verbs. It must not be empty.");
         list.field("Value", &mut self.value, "The value, in base64.");
         list.field("Flags", &mut self.flags, "A number that is stored with the value.");
-        list.field("Index", &mut self.index, "The ModifyIndex that the verb compares with.");
+        list.field(
+            "Index",
+            &mut self.index,
+            "The ModifyIndex that the key must have. For `set` and `delete`, 0 means any.",
+        );
         list.field("Session", &mut self.session, "The session that locks or unlocks the key, or must hold it.");
         list.enterprise_scope_fields();
         list.require(&["Verb", "Key"]);
@@ -319,8 +344,28 @@ mod tests {
         let ops = parse(body).unwrap();
         let failures = plan(&ops).unwrap_err();
         let found: Vec<_> = failures.iter().map(|failure| (failure.op_index, failure.what.as_str())).collect();
-        assert_eq!(found[0], (0, "Must provide key"));
-        assert_eq!((found[1].0, found.len()), (3, 2));
+        assert_eq!(found, [(0, "Must provide key"), (1, "Must provide key"), (3, "Must provide node")]);
+        let two_in_one = parse(br#"[{"KV":{"Verb":"delete","Key":"k"},"Check":{"Verb":"get"}}]"#).unwrap_err();
+        assert!(two_in_one.contains("several of KV"), "{two_in_one}");
+    }
+
+    #[test]
+    fn an_index_or_a_session_is_part_of_the_planned_operation_or_refused() {
+        let session = r#","Session":"11111111-aaaa-4aaa-8aaa-111111111111""#;
+        for verb in VERBS {
+            let planned = |fields: &str| {
+                let body = format!(r#"[{{"KV":{{"Verb":"{verb}","Key":"k"{fields}}}}}]"#);
+                plan(&parse(body.as_bytes()).unwrap()).map(|ops| format!("{ops:?}"))
+            };
+            let plain = planned("").unwrap();
+            assert_eq!(planned(r#","Index":0,"Session":"""#).unwrap(), plain, "{verb}: as the Go client sends it");
+            for condition in [r#","Index":7"#, session] {
+                match planned(condition) {
+                    Ok(conditional) => assert_ne!(conditional, plain, "{verb}{condition}"),
+                    Err(failures) => assert!(failures[0].what.contains("does not check"), "{failures:?}"),
+                }
+            }
+        }
     }
 
     #[test]
