@@ -8,7 +8,11 @@ use super::{
     scope::{EMPTY_MANIFEST, MANIFEST_FILE, ManagedKeyScope, extend_manifest, read_manifest},
 };
 use crate::{
-    client::path::Path as ApiPath, context::Context, file, keys::entries::ExportedEntry, output::count_with_noun,
+    client::path::Path as ApiPath,
+    context::Context,
+    file,
+    keys::{entries::ExportedEntry, prefix::check_prefix},
+    output::count_with_noun,
 };
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -30,6 +34,7 @@ type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 
 /// Writes the cluster's keys below `prefix` into `dir`, except for locks and ignored keys. Returns the number of written keys.
 pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
+    check_prefix(prefix)?;
     let name = prefix.trim_matches('/');
     let prefix = key_prefix_for_dir(name);
     let manifest = manifest_with_prefix(dir, name, ignore)?;

@@ -1,5 +1,6 @@
 //! The keys that a directory owns, and the file `konsul-apply.toml` that names them.
 
+use crate::keys::prefix::check_prefix;
 use crate::{exit::usage_error, external_service::ExternalService, file};
 use anyhow::Context as _;
 use glob::Pattern;
@@ -56,9 +57,7 @@ impl ManagedKeyScope {
         let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
         let Manifest { prefixes, ignore, .. } = Manifest::parse(text).map_err(wrong)?;
         let prefixes = prefixes.into_inner();
-        if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
-            return Err(wrong(format!("the prefix {open:?} does not end with a slash")));
-        }
+        prefixes.iter().try_for_each(check_prefix).map_err(|error| wrong(error.to_string()))?;
         let mut scope = Self::from_prefixes(prefixes);
         for entry in ignore.map(Spanned::into_inner).unwrap_or_default() {
             let name = entry.trim_end_matches('/');
@@ -193,7 +192,7 @@ mod tests {
     #[test]
     fn an_invalid_or_ineffective_manifest_setting_is_refused() {
         for (text, why) in [
-            ("prefixes = ['app']", "does not end with a slash"),
+            ("prefixes = ['app']", "has to end with a slash"),
             ("prefixes = ['app/']\nignored = []", "unknown field"),
             ("ignore = []", "missing field"),
             ("prefixes = ['app/']\nignore = ['password']", "write the whole key"),

@@ -5,7 +5,7 @@ use crate::{
     context::Context,
     exit::Exit,
     file,
-    keys::display,
+    keys::{display, prefix::check_prefix},
     output::{self, Cell},
 };
 use anyhow::bail;
@@ -15,6 +15,7 @@ use konsul_api::{
     text,
     txn::{TxnError, TxnResponse, TxnResult},
 };
+use serde_json::Value;
 
 /// `konsulctl txn`.
 #[derive(Debug, clap::Args)]
@@ -83,6 +84,29 @@ pub(crate) async fn run_batch(batch: &BatchArgs, context: &Context) -> anyhow::R
 
 /// Sends the request. Status 409 is a valid response here: it lists the operations that failed.
 async fn send_operations<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<ApiResponse<'a>> {
-    let request = ApiRequest::put(path).bytes(file::read_text(file)?);
+    let body = file::read_text(file)?;
+    // The server reports invalid JSON, with its position.
+    if let Ok(operations) = serde_json::from_str(&body) {
+        check_tree_prefixes(&operations)?;
+    }
+    let request = ApiRequest::put(path).bytes(body);
     Ok(context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?)
+}
+
+/// Checks the prefix of each operation on a tree in a transaction or a batch. Like the server, it ignores the case of names.
+fn check_tree_prefixes(json: &Value) -> anyhow::Result<()> {
+    match json {
+        Value::Array(elements) => elements.iter().try_for_each(check_tree_prefixes),
+        Value::Object(members) => {
+            let text_of = |names: [&str; 2]| {
+                let member = members.iter().find(|(name, _)| names.contains(&name.to_ascii_lowercase().as_str()));
+                member.and_then(|(_, value)| value.as_str())
+            };
+            if let Some("delete-tree" | "get-tree") = text_of(["verb", "op"]) {
+                return check_prefix(text_of(["key", "prefix"]).unwrap_or_default());
+            }
+            members.values().try_for_each(check_tree_prefixes)
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => Ok(()),
+    }
 }

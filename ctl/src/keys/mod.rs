@@ -2,4 +2,5 @@
 
 pub(crate) mod display;
 pub(crate) mod entries;
+pub(crate) mod prefix;
 pub(crate) mod writes;

@@ -31,6 +31,21 @@ pub(crate) fn confirm_at_terminal(question: &str, output: Output) -> anyhow::Res
     Ok(())
 }
 
+/// The option of a command that destroys something for good.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct YesArg {
+    /// Do not ask for confirmation on a terminal
+    #[arg(long)]
+    pub(crate) yes: bool,
+}
+
+impl YesArg {
+    /// Asks like [`confirm_at_terminal`], unless the option is given.
+    pub(crate) fn confirm(self, question: &str, output: Output) -> anyhow::Result<()> {
+        if self.yes { Ok(()) } else { confirm_at_terminal(question, output) }
+    }
+}
+
 /// Reads one line from the terminal.
 pub(crate) fn read_line(question: &str, output: Output) -> anyhow::Result<String> {
     output.prompt(question)?;

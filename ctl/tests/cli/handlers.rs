@@ -41,6 +41,35 @@ fn watch_runs_its_handler_at_the_start_and_after_each_change_until_sigterm() {
 }
 
 #[test]
+fn with_skip_first_a_watch_runs_its_handler_only_after_a_change() {
+    let (server, dir) = (Server::start(), tempdir().expect("directory"));
+    server.put("p/a", b"1");
+    let mut command = konsulctl(&server, dir.path());
+    command.args([
+        "watch",
+        "prefix",
+        "p/",
+        "--skip-first",
+        "--once",
+        "--settle",
+        "0ms",
+        "--",
+        "sh",
+        "-c",
+        "cat >>seen",
+    ]);
+    let mut watch = command.spawn().expect("run konsulctl");
+    server.wait_until(|s| s.requests.iter().any(|request| request.contains("index=11")));
+    // This wakes the watch, but changes nothing under its prefix.
+    server.put("other", b"1");
+    server.wait_until(|s| s.requests.iter().any(|request| request.contains("index=12")));
+    server.put("p/a", b"2");
+    assert_eq!(watch.wait().expect("wait").code(), Some(0));
+    let seen = fs::read_to_string(dir.path().join("seen")).expect("read");
+    assert!(seen.lines().count() == 1 && seen.contains(r#""Value":"Mg==""#), "{seen}");
+}
+
+#[test]
 fn after_an_outage_a_watch_does_not_wait_for_a_write_that_a_recovery_has_discarded() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     server.put("a", b"discarded");

@@ -10,6 +10,7 @@ mod discovery;
 mod handlers;
 mod history;
 mod outage;
+mod prefixes;
 mod run;
 mod server;
 mod sessions;

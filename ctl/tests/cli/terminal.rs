@@ -1,4 +1,4 @@
-//! Output at a terminal, and shell completion.
+//! Output and questions at a terminal, and shell completion.
 
 use super::{
     run::{konsulctl, stderr, stdout},
@@ -35,6 +35,32 @@ fn the_member_table_fits_the_terminal_width_and_colours_only_problems() {
     assert!(shown.contains("\x1b[") && shown.contains("1 of 3 nodes reachable"), "{shown}");
     let plain = run_at_terminal(&server, 80, &[("NO_COLOR", "1")], "konsulctl cluster status");
     assert!(!plain.contains('\x1b') && plain.contains("down"), "{plain}");
+}
+
+#[test]
+fn a_command_asks_at_a_terminal_before_it_destroys_something_for_good() {
+    let server = Server::start();
+    server.put("app/color", b"blue");
+    server.put("large", b"blue");
+    let changes = || server.with(|s| s.requests.iter().filter(|request| !request.starts_with("GET")).count());
+    for line in [
+        "kv forget app/color",
+        "kv forget --all",
+        "kv delete app/color --forget",
+        "kv delete app/ --recurse --forget",
+        "tenant delete acme",
+        "tenant rotate acme --compromised",
+        "client delete web --tenant acme",
+        "client secret web --tenant acme --delete-old",
+    ] {
+        let before = changes();
+        let declined = run_at_terminal(&server, 80, &[], &format!("konsulctl {line}"));
+        assert!(declined.contains("[y/N]") && changes() == before, "{line}: {declined}");
+        let confirmed = run_at_terminal(&server, 80, &[], &format!("konsulctl {line} --yes"));
+        assert!(!confirmed.contains("[y/N]") && changes() > before, "{line}: {confirmed}");
+    }
+    assert!(run_at_terminal(&server, 80, &[], "konsulctl kv cas large green --index 12").contains("[y/N]"));
+    assert!(run_at_terminal(&server, 80, &[], "konsulctl kv delete large --yes").contains("deleted: large"));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use crate::{
     file,
     format::json::str_field,
     output::{self, Cell},
+    terminal::prompt::YesArg,
 };
 use serde_json::Value;
 
@@ -29,7 +30,7 @@ pub(crate) enum RoleCommand {
     Show(ObjectNameArg),
     /// Delete a role: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl role delete app")]
-    Delete(ObjectNameArg),
+    Delete(DeleteObjectArgs),
 }
 
 /// `konsulctl acl method …`.
@@ -51,7 +52,7 @@ pub(crate) enum AuthMethodCommand {
     Show(ObjectNameArg),
     /// Delete an auth method and all tokens that were issued through it
     #[command(after_help = "Examples:\n  konsulctl acl method delete nomad")]
-    Delete(ObjectNameArg),
+    Delete(DeleteObjectArgs),
 }
 
 /// `konsulctl acl rule …`.
@@ -70,7 +71,7 @@ pub(crate) enum BindingRuleCommand {
     Show(ObjectNameArg),
     /// Delete a binding rule
     #[command(after_help = "Examples:\n  konsulctl acl rule delete 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Delete(ObjectNameArg),
+    Delete(DeleteObjectArgs),
 }
 
 /// The arguments of `write`.
@@ -87,6 +88,15 @@ pub(crate) struct ObjectNameArg {
     /// Name or ID
     #[arg(value_name = "NAME")]
     pub(super) name: String,
+}
+
+/// The arguments of `delete`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeleteObjectArgs {
+    #[command(flatten)]
+    object: ObjectNameArg,
+    #[command(flatten)]
+    confirmation: YesArg,
 }
 
 pub(super) async fn run_role_command(roles: RoleCommand, context: &Context) -> anyhow::Result<Exit> {
@@ -144,9 +154,12 @@ impl AclObjectKind {
         context.output.print_result(&object, || format!("{object:#}"))
     }
 
-    pub(super) async fn delete(&self, args: &ObjectNameArg, context: &Context) -> anyhow::Result<Exit> {
-        let object = self.read(&args.name, context).await?;
+    pub(super) async fn delete(&self, args: &DeleteObjectArgs, context: &Context) -> anyhow::Result<Exit> {
+        let name = &args.object.name;
+        let object = self.read(name, context).await?;
+        args.confirmation
+            .confirm(&format!("Delete the {} {name}? This cannot be undone.", self.noun), context.output)?;
         let _done: bool = context.client.send_for_json(&ApiRequest::delete(self.path(&object))).await?;
-        context.output.print_result(&object, || format!("deleted: {}", args.name))
+        context.output.print_result(&object, || format!("deleted: {name}"))
     }
 }

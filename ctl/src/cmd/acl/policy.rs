@@ -1,6 +1,6 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::ObjectNameArg;
+use super::object::{DeleteObjectArgs, ObjectNameArg};
 use crate::{
     acl::{POLICY_KIND, warn_about_patterns},
     client::{ApiRequest, Client},
@@ -24,7 +24,7 @@ pub(crate) enum PolicyCommand {
     Show(ObjectNameArg),
     /// Delete a policy: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl policy delete web")]
-    Delete(ObjectNameArg),
+    Delete(DeleteObjectArgs),
 }
 
 /// `konsulctl acl policy write`.

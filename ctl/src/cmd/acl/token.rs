@@ -8,6 +8,7 @@ use crate::{
     file,
     format::duration,
     output::{self, Cell},
+    terminal::prompt::YesArg,
 };
 use konsul_api::acl::{PolicyOrRoleLink, ServiceIdentity, Token};
 use serde_json::json;
@@ -27,6 +28,8 @@ pub(crate) enum TokenCommand {
         /// Accessor ID, as `acl token list` shows it
         #[arg(value_name = "ACCESSOR")]
         accessor: String,
+        #[command(flatten)]
+        confirmation: YesArg,
     },
 }
 
@@ -72,7 +75,7 @@ pub(super) async fn run(tokens: TokenCommand, context: &Context) -> anyhow::Resu
     match tokens {
         TokenCommand::Create(args) => create(&args, context).await,
         TokenCommand::List => list(context).await,
-        TokenCommand::Delete { accessor } => delete(&accessor, context).await,
+        TokenCommand::Delete { accessor, confirmation } => delete(&accessor, confirmation, context).await,
     }
 }
 
@@ -163,7 +166,7 @@ async fn list(context: &Context) -> anyhow::Result<Exit> {
     context.output.print_result(&tokens, || tokens_table(&tokens))
 }
 
-async fn delete(accessor: &str, context: &Context) -> anyhow::Result<Exit> {
+async fn delete(accessor: &str, confirmation: YesArg, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new(&format!("/v1/acl/token/{accessor}"));
     // In the API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
     if let Err(read_error) = context.client.get::<Token>(path.clone()).await {
@@ -174,5 +177,6 @@ async fn delete(accessor: &str, context: &Context) -> anyhow::Result<Exit> {
         }
         return Err(read_error.into());
     }
+    confirmation.confirm(&format!("Delete the token {accessor}? Its clients lose access at once."), context.output)?;
     context.send_and_print(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await
 }

@@ -7,6 +7,7 @@ use crate::{
     context::Context,
     exit::Exit,
     format::duration,
+    keys::prefix::check_prefix,
     load_generator::{
         BulkOptions, CommonOptions, DiscoveryLoadOptions, KvLoadOptions, WatchOptions, acked::AckLog,
         bulk_load::BulkMethod, data::ReadConsistency, parse_url_safe_key, put_unique_keys, report::Report,
@@ -91,8 +92,8 @@ pub(crate) struct CommonArgs {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(0..=524_288))]
     value_size: u32,
-    /// Prefix of every key; letters, digits and - . _ ~ /
-    #[arg(long, default_value = "bench/", value_name = "P", value_parser = parse_url_safe_key)]
+    /// Prefix of every key, with a final slash; letters, digits and - . _ ~ /
+    #[arg(long, default_value = "bench/", value_name = "P", value_parser = parse_prefix)]
     prefix: String,
     /// Distribute the clients over all servers, instead of using only the first one
     #[arg(long, conflicts_with = "leader_only")]
@@ -103,6 +104,11 @@ pub(crate) struct CommonArgs {
     /// Keep the keys after the run
     #[arg(long)]
     keep: bool,
+}
+
+fn parse_prefix(text: &str) -> Result<String, String> {
+    check_prefix(text).map_err(|error| error.to_string())?;
+    parse_url_safe_key(text)
 }
 
 impl CommonArgs {

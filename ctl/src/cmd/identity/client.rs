@@ -5,6 +5,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     output::{self, Cell},
+    terminal::prompt::YesArg,
 };
 use konsul_api::identity::{DeleteResponse, Tenant, TenantClient, TenantClientRequest};
 
@@ -62,6 +63,8 @@ pub(crate) enum ClientCommand {
         /// Delete the older secret, and create none
         #[arg(long)]
         delete_old: bool,
+        #[command(flatten)]
+        confirmation: YesArg,
     },
     /// Stop issuing tokens to a client
     #[command(after_help = "Existing tokens are accepted until they expire; `konsulctl tenant show` prints their \
@@ -74,7 +77,12 @@ pub(crate) enum ClientCommand {
     /// Delete a client
     #[command(after_help = "Its name cannot be used again in this tenant, because verifiers may still trust it.\n\n\
         Examples:\n  konsulctl client delete web --tenant acme")]
-    Delete(ClientName),
+    Delete {
+        #[command(flatten)]
+        client: ClientName,
+        #[command(flatten)]
+        confirmation: YesArg,
+    },
 }
 
 /// The tenant.
@@ -120,7 +128,13 @@ pub(crate) async fn run(clients: ClientCommand, context: &Context) -> anyhow::Re
             }
             update_client(&client, &request, context).await
         }
-        ClientCommand::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
+        ClientCommand::Secret { client, delete_old: false, .. } => add_secret(&client, context).await,
+        ClientCommand::Secret { client, delete_old: true, confirmation } => {
+            let question = format!("Delete the older secret of {}? It cannot be brought back.", client.id);
+            confirmation.confirm(&question, context.output)?;
+            let deleted = |_: &TenantClient| format!("deleted: only the newest secret of {} is valid", client.id);
+            context.send_and_print(&ApiRequest::delete(client.path("secret")), deleted).await
+        }
         ClientCommand::Disable(client) => {
             let request = TenantClientRequest { enabled: Some(false), ..TenantClientRequest::default() };
             update_client(&client, &request, context).await
@@ -129,7 +143,9 @@ pub(crate) async fn run(clients: ClientCommand, context: &Context) -> anyhow::Re
             let request = TenantClientRequest { enabled: Some(true), ..TenantClientRequest::default() };
             update_client(&client, &request, context).await
         }
-        ClientCommand::Delete(client) => {
+        ClientCommand::Delete { client, confirmation } => {
+            let question = format!("Delete the client {}? Its name cannot be used again.", client.id);
+            confirmation.confirm(&question, context.output)?;
             let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
             context.send_and_print(&ApiRequest::delete(client.path("client")), deleted).await
         }
@@ -182,13 +198,8 @@ async fn update_client(client: &ClientName, request: &TenantClientRequest, conte
     context.send_and_print(&request, |_: &TenantClient| format!("changed: {}", client.id)).await
 }
 
-async fn add_or_delete_secret(client: &ClientName, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
-    let path = client.path("secret");
-    if delete_old {
-        let deleted = |_: &TenantClient| format!("deleted: only the newest secret of {} is valid", client.id);
-        return context.send_and_print(&ApiRequest::delete(path), deleted).await;
-    }
-    let made: TenantClient = context.client.send_for_json(&ApiRequest::post(path)).await?;
+async fn add_secret(client: &ClientName, context: &Context) -> anyhow::Result<Exit> {
+    let made: TenantClient = context.client.send_for_json(&ApiRequest::post(client.path("secret"))).await?;
     context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
     context.output.note(
         "The older secret is still valid. When the application uses the new one, delete the older one with \

@@ -6,6 +6,7 @@ use crate::{
     exit::Exit,
     format::duration,
     output,
+    terminal::prompt::YesArg,
 };
 use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant, TenantRequest};
 use std::time::Duration;
@@ -70,6 +71,8 @@ pub(crate) enum TenantCommand {
         /// The keys were stolen: replace all of them
         #[arg(long)]
         compromised: bool,
+        #[command(flatten)]
+        confirmation: YesArg,
     },
     /// Delete a tenant with its keys and clients
     #[command(
@@ -81,6 +84,8 @@ pub(crate) enum TenantCommand {
         /// Its name
         #[arg(value_name = "TENANT")]
         name: String,
+        #[command(flatten)]
+        confirmation: YesArg,
     },
 }
 
@@ -114,7 +119,12 @@ pub(crate) async fn run(tenants: TenantCommand, context: &Context) -> anyhow::Re
             let changed = |tenant: &Tenant| format!("changed: new tokens of {name} last {}", tenant.token_ttl);
             context.send_and_print(&ApiRequest::put(path(&name)).json(&request)?, changed).await
         }
-        TenantCommand::Rotate { name, compromised } => {
+        TenantCommand::Rotate { name, compromised, confirmation } => {
+            if compromised {
+                let question =
+                    format!("Destroy all signing keys of {name}? Every token that they signed becomes invalid.");
+                confirmation.confirm(&question, context.output)?;
+            }
             let at = Path::of_object("/v1/identity/rotate/", &name);
             context.send_and_print(&ApiRequest::post(at).json(&KeyRotationRequest { compromised })?, describe).await?;
             if compromised {
@@ -125,7 +135,10 @@ pub(crate) async fn run(tenants: TenantCommand, context: &Context) -> anyhow::Re
             }
             Ok(Exit::Done)
         }
-        TenantCommand::Delete { name } => {
+        TenantCommand::Delete { name, confirmation } => {
+            let question =
+                format!("Delete the tenant {name} with its keys and clients? Only a backup can bring it back.");
+            confirmation.confirm(&question, context.output)?;
             context
                 .send_and_print(&ApiRequest::delete(path(&name)), |_: &DeleteResponse| format!("deleted: {name}"))
                 .await

@@ -5,6 +5,8 @@ use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
     exit::{Exit, usage_error},
+    keys::prefix::check_prefix,
+    terminal::prompt::YesArg,
 };
 use anyhow::{bail, ensure};
 use konsul_api::history::History;
@@ -18,7 +20,7 @@ pub(crate) struct ForgetArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "all", value_parser = Key::parser())]
     key: Option<Key>,
-    /// Forget the old values of every key that starts with it
+    /// Forget the old values of every key under the prefix, which ends with a slash
     #[arg(long)]
     recurse: bool,
     /// Forget the old values of every key of the cluster
@@ -27,6 +29,8 @@ pub(crate) struct ForgetArgs {
     /// Also stop recording old values; `false` resumes recording and deletes nothing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     always: Option<bool>,
+    #[command(flatten)]
+    confirmation: YesArg,
 }
 
 /// Removes the old values of a key or a tree. With `--always=false`, it resumes their recording instead, and checks that this has worked.
@@ -38,6 +42,9 @@ pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<
         (true, true) | (false, false) => {}
     }
     let is_tree = args.recurse || args.all;
+    if is_tree {
+        check_prefix(key)?;
+    }
     let is_like_prefix = !is_tree && key.as_ref().ends_with(b"/");
     // A key without a history is probably a typing error, and the old values of the intended key would stay. But `--always` may exclude a
     // key before it exists.
@@ -46,9 +53,13 @@ pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<
         let hint = if is_like_prefix { "; to name all keys that start with it, add --recurse" } else { "" };
         bail!("{}{hint}", no_history_message(key));
     }
-    forget_old_values(key, is_tree, args.always, context).await?;
     let subject = if args.all { "all keys".to_owned() } else { key.to_string() };
     let resumes_recording = args.always == Some(false);
+    if !resumes_recording {
+        let question = format!("Remove the old values of {subject}? `konsulctl kv undo` cannot bring them back.");
+        args.confirmation.confirm(&question, context.output)?;
+    }
+    forget_old_values(key, is_tree, args.always, context).await?;
     if !resumes_recording {
         return context.output.print_result(&true, || format!("forgot the old values: {subject}"));
     }

@@ -7,6 +7,7 @@ use crate::{
     exit::Exit,
     format::duration::now_ms,
     keys::display::{describe_writer, format_time, value_as_table_cell},
+    keys::prefix::check_prefix,
     output::{self, ApiNameCell},
 };
 use konsul_api::{
@@ -27,7 +28,7 @@ pub(crate) struct HistoryArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "recurse", value_parser = Key::parser())]
     key: Option<Key>,
-    /// Print the changes of every key that starts with it, without values
+    /// Print the changes of every key under the prefix, without values
     #[arg(long)]
     recurse: bool,
     /// Only changes within this period
@@ -43,6 +44,7 @@ pub(super) async fn run(args: &HistoryArgs, context: &Context) -> anyhow::Result
     let since_ms = args.since.map_or(0, |since| now_ms().saturating_sub(millis(since)));
     let limit = usize::from(args.limit);
     let mut history: History = if args.recurse {
+        check_prefix(key)?;
         let path = Path::history(key).with_flag("recurse", true).with_param("limit", &args.limit);
         context.client.get(path.with_param("since", &since_ms)).await?
     } else {

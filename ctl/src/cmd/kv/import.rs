@@ -6,7 +6,7 @@ use crate::{
     file::display_name,
     host::interrupt,
     import::kv::{EntryReader, Options, progress_file::ProgressFile, renaming::Renaming, send_all},
-    keys::writes::split_into_batches,
+    keys::{prefix::check_prefix, writes::split_into_batches},
     output::count_with_noun,
 };
 use anyhow::Context as _;
@@ -28,7 +28,7 @@ pub(crate) struct ImportArgs {
     /// The file; - is stdin. An @ before its name, which Consul needs, is ignored
     #[arg(default_value = "-", value_parser = strip_at_sign)]
     file: String,
-    /// Prefix to add to every key
+    /// Prefix to add to every key; it ends with a slash
     #[arg(long, default_value = "", hide_default_value = true, value_name = "P")]
     prefix: String,
     /// Prefix to remove from every key first; the import stops at a key without it
@@ -53,14 +53,13 @@ fn strip_at_sign(given: &str) -> Result<String, Infallible> {
 }
 
 pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Result<Exit> {
+    check_prefix(&import.prefix)?;
+    check_prefix(&import.strip_prefix)?;
     let Input { source, length } = Input::open(&import.file)?;
     if length.is_none() && import.resume {
         return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     let renaming = Renaming { stripped: import.strip_prefix.clone(), added: import.prefix.clone() };
-    if renaming.changes_separator() {
-        return Err(usage_error("end both --strip-prefix and --prefix with a slash, or neither of them"));
-    }
     let mut state = match length {
         Some(size) => {
             Some(ProgressFile::open(&import.file, size, &renaming, context.client.datacenter(), import.resume)?)

@@ -14,6 +14,7 @@ use crate::{
     keys::{
         display::escape_if_terminal,
         entries::{ExportedEntry, JsonObjectReader},
+        prefix::check_prefix,
     },
 };
 use anyhow::Context as _;
@@ -29,6 +30,7 @@ pub(super) struct ListQuery<'a> {
 }
 
 pub(super) async fn run(wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Exit> {
+    check_prefix(wanted.prefix)?;
     let path = wanted.consistency.add_to(Path::kv(wanted.prefix)).with_flag("keys", true);
     let names: Vec<String> = context.client.list(path.with_optional_param("separator", wanted.separator)).await?;
     if context.output.is_json() {

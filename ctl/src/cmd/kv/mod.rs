@@ -16,7 +16,9 @@ use crate::{
     exit::{Exit, usage_error},
     file,
     keys::display::{escape_if_terminal, value_as_table_cell},
+    keys::prefix::check_prefix,
     output,
+    terminal::prompt::YesArg,
 };
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
@@ -40,7 +42,7 @@ pub(crate) enum KvCommand {
     /// List the keys under a prefix
     #[command(after_help = "Examples:\n  konsulctl kv list\n  konsulctl kv list app/ --separator /")]
     List {
-        /// Only keys that start with it
+        /// Only keys under this prefix, which ends with a slash
         #[arg(default_value = "", hide_default_value = true, value_parser = Key::parser())]
         prefix: Key,
         /// List keys only up to the first separator after the prefix, like a directory
@@ -100,7 +102,7 @@ pub(crate) struct GetArgs {
     /// Print the value with its index, flags and other properties
     #[arg(long, conflicts_with_all = ["recurse", "keys"])]
     detailed: bool,
-    /// Print every entry under the prefix
+    /// Print every entry under the prefix, which ends with a slash
     #[arg(long, conflicts_with = "keys")]
     recurse: bool,
     /// Print the keys under the prefix
@@ -137,7 +139,7 @@ pub(crate) struct DeleteArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "all", value_parser = Key::parser())]
     key: Option<Key>,
-    /// Delete every key that starts with it
+    /// Delete every key under the prefix, which ends with a slash
     #[arg(long, conflicts_with = "cas")]
     recurse: bool,
     /// Delete every key of the cluster
@@ -149,6 +151,8 @@ pub(crate) struct DeleteArgs {
     /// Remove the old values from the history as well
     #[arg(long)]
     forget: bool,
+    #[command(flatten)]
+    confirmation: YesArg,
 }
 
 /// `konsulctl kv cas`.
@@ -225,6 +229,7 @@ fn not_found_message(key: &Key) -> String {
 }
 
 async fn run_get_tree(prefix: &Key, consistency: ConsistencyArgs, context: &Context) -> anyhow::Result<Exit> {
+    check_prefix(prefix)?;
     let entries: Vec<KvEntry> =
         context.client.list(consistency.add_to(Path::kv(prefix)).with_flag("recurse", true)).await?;
     if entries.is_empty() {
@@ -246,14 +251,18 @@ async fn run_put(put: &PutArgs, context: &Context) -> anyhow::Result<Exit> {
     };
     reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with_param("flags", &put.flags.unwrap_or_default());
-    let value = read_value_argument(given)?;
-    let request = |path| ApiRequest::put(path).bytes(value.clone());
-    let action = format!("Replace the value of {key}");
-    let outcome = undoable::send(MutationKind::Write, key, &action, request, path, context).await?;
-    if !outcome.is_applied {
+    if !send_write(key, given, path, context).await? {
         bail!("{key} was not written");
     }
     context.output.print_result(&true, || format!("written: {key}"))
+}
+
+/// Writes a value that is given in the notation of the command line. Returns whether the write was applied.
+async fn send_write(key: &Key, given: &str, path: Path, context: &Context) -> anyhow::Result<bool> {
+    let value = read_value_argument(given)?;
+    let request = |path| ApiRequest::put(path).bytes(value.clone());
+    let action = format!("Replace the value of {key}");
+    Ok(undoable::send(MutationKind::Write, key, Some(&action), request, path, context).await?.is_applied)
 }
 
 /// Returns the empty value, or an error if a user at a terminal probably forgot the value. In a script, a note reports the empty value:
@@ -317,12 +326,14 @@ async fn send_deletion(
     context: &Context,
 ) -> anyhow::Result<WriteOutcome> {
     if delete.forget {
+        delete.confirmation.confirm(&format!("{what} permanently, with all old values?"), context.output)?;
         return Ok(WriteOutcome {
             is_applied: context.client.send_for_json(&ApiRequest::delete(path)).await?,
             is_undoable: false,
         });
     }
-    undoable::send(kind, key, what, ApiRequest::delete, path, context).await
+    let action = (!delete.confirmation.yes).then_some(what);
+    undoable::send(kind, key, action, ApiRequest::delete, path, context).await
 }
 
 /// Removes the old values if the command line asks for it.
@@ -345,7 +356,7 @@ async fn run_delete_tree(prefix: &Key, delete: &DeleteArgs, context: &Context) -
         (false, true) => {
             return Err(usage_error("the prefix is empty, so every key would be deleted; use --all to confirm this"));
         }
-        (true, true) | (false, false) => {}
+        (true, true) | (false, false) => check_prefix(prefix)?,
     }
     // The server does not return a count. A key that is created after this count is deleted as well.
     let keys: Vec<IgnoredAny> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
@@ -371,9 +382,7 @@ async fn run_cas(cas: &CasArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = cas.key.require_non_empty()?;
     reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with_param("flags", &cas.flags).with_param("cas", &cas.index);
-    let written: bool =
-        context.client.send_for_json(&ApiRequest::put(path).bytes(read_value_argument(&cas.value)?)).await?;
-    if !written {
+    if !send_write(key, &cas.value, path, context).await? {
         bail!("{key} was not written: {}", describe_modify_index(context, key).await?);
     }
     context.output.print_result(&true, || format!("written: {key}"))

@@ -13,6 +13,7 @@ use crate::{
     exit::Exit,
     keys::{
         display::{describe_writer, format_time},
+        prefix::check_prefix,
         writes::{BATCH_WRITES_MAX, KeyWrite, send, split_into_batches},
     },
     output::{count_with_noun, difference::diff_lines},
@@ -155,6 +156,7 @@ fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChan
 /// Restores the keys of the last deletion below the prefix that the history has kept. Keys that exist again are not changed.
 async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit> {
     let prefix = &undo.key;
+    check_prefix(prefix)?;
     let Some(last) = last_deletion(prefix, context).await? else {
         bail!("the history has no deletion under '{prefix}'; an archive may have the keys: `konsulctl snapshot get`");
     };

@@ -29,11 +29,11 @@ pub(super) struct WriteOutcome {
 
 /// Sends a change of a key or a tree. At a terminal, and for a tree, it is first sent on the condition that it can be undone. If the
 /// server refuses that, this warns and asks a user at a terminal, except for a local write to an excluded key, and then sends it without
-/// the condition. `what` names the change in the prompt.
+/// the condition. `action` names the change in the prompt; `None`: the user has confirmed it already.
 pub(super) async fn send(
     kind: MutationKind,
     key: &Key,
-    what: &str,
+    action: Option<&str>,
     request: impl Fn(Path) -> ApiRequest,
     path: Path,
     context: &Context,
@@ -57,7 +57,10 @@ pub(super) async fn send(
     let is_excluded_key = is_local_write && !fetch_newest_change(key, false, context).await?.enabled;
     if !is_excluded_key {
         context.output.note(&format!("this cannot be undone: {why}"));
-        if can_ask && !prompt::ask_confirmation(&format!("{what} permanently?"), "", context.output)? {
+        if can_ask
+            && let Some(action) = action
+            && !prompt::ask_confirmation(&format!("{action} permanently?"), "", context.output)?
+        {
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");
         }
     }

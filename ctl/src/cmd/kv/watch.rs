@@ -14,6 +14,7 @@ use crate::{
     feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decode_or_default},
     host::interrupt,
     keys::display::{escape_if_terminal, value_as_table_cell},
+    keys::prefix::check_prefix,
     output::ApiNameCell,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -32,7 +33,7 @@ pub(crate) struct WatchArgs {
     /// The key
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix", value_parser = Key::parser())]
     key: Option<Key>,
-    /// Watch every key that starts with it
+    /// Watch every key under this prefix, which ends with a slash
     #[arg(long, value_name = "P", value_parser = Key::parser())]
     prefix: Option<Key>,
     /// Omit entries that the token may not read, instead of ending with an error
@@ -69,6 +70,9 @@ struct JsonEventLine<'a> {
 }
 
 pub(super) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(prefix) = &watch.prefix {
+        check_prefix(prefix)?;
+    }
     interrupt::succeed_on_ctrl_c(Box::pin(follow(watch, context))).await
 }
 

@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 pub(super) struct DirectoryArgs {
     /// Keep this directory equal to the prefix, with one file for each key. It must be new or empty. It becomes a symbolic link, so that
     /// all files change at once
-    #[arg(long, value_name = "DIR", conflicts_with = "partial")]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["partial", "skip_first"])]
     pub(super) directory: Option<PathBuf>,
     /// Keep a plain directory, and replace its files one by one. Choose this for an application that watches the directory with inotify,
     /// and for a mount point
@@ -95,9 +95,6 @@ impl<'c> FileUpdater<'c> {
         context: &'c Context,
     ) -> anyhow::Result<Option<FileUpdater<'c>>> {
         let Some(path) = &args.directory else { return Ok(None) };
-        if !prefix.is_empty() && !prefix.ends_with('/') {
-            return Err(usage_error(format!("the prefix of a directory has to end with a slash: {prefix}/")));
-        }
         if args.one_at_a_time.is_some() && RESTART_TURN_PREFIX.starts_with(prefix) {
             return Err(usage_error(format!(
                 "the prefix must not contain {RESTART_TURN_PREFIX}, where the rollout locks are"

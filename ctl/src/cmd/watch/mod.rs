@@ -19,6 +19,7 @@ use crate::{
     feed::{ChangeFeed, OptionalBody, decode_or_default},
     format::duration,
     host::interrupt::StopSignals,
+    keys::prefix::check_prefix,
 };
 use anyhow::Context as _;
 use files::{DirectoryArgs, FileUpdater};
@@ -41,7 +42,7 @@ changes and when servers are restarted.
 
 Examples:
   konsulctl watch service web --passing -- /usr/local/bin/write-backends
-  konsulctl watch key app/config -- systemctl reload app
+  konsulctl watch key app/config --skip-first -- systemctl reload app
   konsulctl watch checks --state critical -- /usr/local/bin/notify
   konsulctl watch prefix app/ --once -- jq length
   konsulctl watch prefix web/ --directory /etc/web/settings --owner web --one-at-a-time web -- systemctl try-restart web
@@ -71,7 +72,7 @@ enum WatchTarget {
     },
     /// All keys that start with a prefix
     Prefix {
-        /// The prefix
+        /// The prefix, which ends with a slash
         #[arg(value_name = "PREFIX")]
         prefix: String,
         #[command(flatten)]
@@ -113,6 +114,9 @@ struct HandlerArgs {
     /// End after the first run, with the exit code of the command
     #[arg(long)]
     once: bool,
+    /// Do not run the command at the start, but only after a change
+    #[arg(long)]
+    skip_first: bool,
     /// Omit entries that the token may not read, instead of ending with an error
     #[arg(long)]
     partial: bool,
@@ -198,7 +202,10 @@ async fn watches_linked_datacenter(context: &Context) -> bool {
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let (path, encode, handler_args) = watch.target.query_and_handler();
     let updater = match &watch.target {
-        WatchTarget::Prefix { prefix, files, .. } => Box::pin(FileUpdater::open(prefix, files, context)).await?,
+        WatchTarget::Prefix { prefix, files, .. } => {
+            check_prefix(prefix)?;
+            Box::pin(FileUpdater::open(prefix, files, context)).await?
+        }
         _ => None,
     };
     if updater.is_none() && handler_args.command.is_empty() {
@@ -231,6 +238,12 @@ async fn follow(
     let first = read_first(&mut feed, updater.as_mut(), runs.once, context);
     let Some(first) = handler.unless_stopped(Box::pin(first)).await else { return Ok(Exit::Done) };
     let mut body = first?.swap_remove(0);
+    if runs.skip_first {
+        unit_status::report_applied(context);
+        let changed = read_other_than(&body, &mut feed, runs.settle);
+        let Some(changed) = handler.unless_stopped(changed).await else { return Ok(Exit::Done) };
+        body = changed?;
+    }
     let mut last_handled: Option<OptionalBody> = None;
     let mut retry_delay = RETRY_DELAY_MIN;
     loop {
@@ -275,6 +288,20 @@ async fn follow(
         let next = read_next(&mut feed, updater.as_mut(), retry_after, runs.settle);
         let Some(bodies) = handler.unless_stopped(next).await else { return Ok(Exit::Done) };
         body = bodies?.swap_remove(0);
+    }
+}
+
+/// Waits until the state differs from `known`, and returns it.
+async fn read_other_than(
+    known: &OptionalBody,
+    feed: &mut ChangeFeed<'_>,
+    settle: Duration,
+) -> anyhow::Result<OptionalBody> {
+    loop {
+        let body = read_next(feed, None, None, settle).await?.swap_remove(0);
+        if body != *known {
+            return Ok(body);
+        }
     }
 }
 

@@ -13,11 +13,6 @@ pub(crate) struct Renaming {
 }
 
 impl Renaming {
-    /// Returns whether a slash would be lost or doubled: `app/db` would become `shopdb` or `shop//db`.
-    pub(crate) fn changes_separator(&self) -> bool {
-        !self.stripped.is_empty() && !self.added.is_empty() && self.stripped.ends_with('/') != self.added.ends_with('/')
-    }
-
     pub(super) fn apply(&self, key: &[u8]) -> anyhow::Result<Vec<u8>> {
         let Some(rest) = key.strip_prefix(self.stripped.as_bytes()) else {
             bail!("the key '{}' does not begin with '{}'", escape_single_line(key), self.stripped);

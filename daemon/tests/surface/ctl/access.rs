@@ -73,7 +73,9 @@ fn filtered_lists(ctl: &Ctl, node: SocketAddr) {
     let made = ctl.json(node, "acl token create --policy part");
     made["SecretID"].as_str().unwrap().clone_into(&mut ctl.token.borrow_mut());
     assert_eq!(count(&ctl.run_ok(node, "kv export app/")), 1);
-    for line in ["kv export", "kv watch --prefix o", "watch nodes --once -- true", "watch prefix o --once -- true"] {
+    for line in
+        ["kv export", "kv watch --prefix other/", "watch nodes --once -- true", "watch prefix other/ --once -- true"]
+    {
         assert!(ctl.run_failing(node, line).contains("may not read"), "{line}");
     }
     assert!(ctl.run_failing(node, &format!("services import http://{node}")).contains("may not read"));
