@@ -135,7 +135,7 @@ export function key(view, key) {
    * @param {boolean} mayWrite
    */
   function change(entry, changes, at, mayWrite) {
-    const { index, kind, old, time, writer } = changes[at];
+    const { index, kind, merged, old, time, writer } = changes[at];
     const next = at === 0 ? entry?.Value : changes[at - 1].old?.value;
     const before = typeof old?.value === 'string' ? text(old.value) : null;
     const after = kind === 'deleted' ? '' : typeof next === 'string' ? text(next) : null;
@@ -151,6 +151,7 @@ export function key(view, key) {
         h('strong', {}, when(time)),
         h('span', {}, by(writer, kind)),
         h('span.quiet', {}, `${WORDS[kind].toLowerCase()} it`),
+        merged && h('span.quiet', {}, '(quick changes were merged here, without their values)'),
         old && mayWrite && !isAsked && writes('Restore previous value…', askFor(String(index))),
       ),
       isAsked && old

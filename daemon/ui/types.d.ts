@@ -78,6 +78,8 @@ interface Change {
   time: number;
   writer: Writer;
   kind: 'created' | 'changed' | 'deleted';
+  /** It stands for quick writes by one client, whose old values were dropped. */
+  merged?: boolean;
   old?: OldValue | null;
   group?: ChangeGroup;
 }

@@ -19,6 +19,9 @@ const CHANGES: [Change; 9] = [
     (3, "web/restored", "changed", Some(("MQ==", 0))),
 ];
 
+const UNDO_INDEX: u64 = 7;
+const MERGED_INDEX: u64 = 4;
+
 /// Returns the error for a change that the history could not undo: it keeps no values of keys that begin with `large`.
 pub(crate) fn refusal(key: &str, query: &str) -> Option<&'static str> {
     (key.starts_with("large") && query.split('&').any(|pair| pair == "undoable")).then_some(
@@ -56,5 +59,8 @@ fn change(index: u64, key: &str, kind: &str, old: Option<(&str, u64)>) -> Value 
     let old = old.map(|(value, flags)| {
         json!({ "index": 11, "time": time(11), "writer": writer, "flags": flags, "size": 4, "value": value })
     });
-    json!({ "key": key, "index": index, "time": time(index), "writer": writer, "kind": kind, "old": old })
+    json!({
+        "key": key, "index": index, "time": time(index), "writer": writer, "kind": kind, "old": old,
+        "undo": index == UNDO_INDEX, "merged": index == MERGED_INDEX,
+    })
 }

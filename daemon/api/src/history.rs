@@ -21,7 +21,7 @@ pub struct KeyChange {
     /// The key if it is not UTF-8, else absent. `key` then contains replacement characters.
     #[serde(with = "crate::bytes64", default, skip_serializing_if = "Vec::is_empty")]
     pub key_base64: Vec<u8>,
-    /// Log index of the change, or of the first one if several count as one.
+    /// Log index of the change.
     pub index: u64,
     /// The time in milliseconds since 1970; `null` for values from before cluster version 4.
     pub time: Option<u64>,
@@ -29,6 +29,12 @@ pub struct KeyChange {
     pub writer: ChangeAuthor,
     /// The kind of the change.
     pub kind: ChangeKind,
+    /// Whether it stands for quick writes by one client, whose old values were dropped. Only the history of one key has this.
+    #[serde(default)]
+    pub merged: bool,
+    /// Whether it was made by `konsulctl kv undo`.
+    #[serde(default)]
+    pub undo: bool,
     /// The value that the change ended; `null` if there was none, or if it was not kept.
     pub old: Option<OldValue>,
     /// With `?grouped`: the changes that this one stands for.

@@ -169,7 +169,7 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     if counted == 0 {
         return proposed.await;
     }
-    // The number of all keys is cheap to read. It shows how many keys of a large tree are gone, also after a failure in the middle.
+    // The number of all keys is cheap to read. It shows how many keys of a large tree are gone, also if the outcome is unknown.
     let total_before = total_key_count(context);
     let mut attempt =
         AuditedOperation::begin(context, request, event::KV_DELETE_PREFIX, describe_deletion(prefixes, None));

@@ -35,8 +35,10 @@ pub enum KeepHistory {
     BestEffort,
     /// The command is refused if the history cannot keep them.
     Required,
-    /// They are not kept, because the command is a part of a change that is too large for the history.
+    /// They are not kept, because the state has no space for them.
     Never,
+    /// They are kept if possible, and the change is marked as an undo. The log contains this since cluster version 8.
+    Undo,
 }
 
 /// The author of a command, and what the command asks of the history.
@@ -56,5 +58,5 @@ variants!(Author<'a> {
     4 => Restore,
     5 => Person { name, accessor, is_administrator },
 });
-variants!(KeepHistory { 0 => BestEffort, 1 => Required, 2 => Never });
+variants!(KeepHistory { 0 => BestEffort, 1 => Required, 2 => Never, 3 => Undo });
 fields!(Attribution<'a> { author, keep_history });

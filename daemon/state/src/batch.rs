@@ -3,7 +3,7 @@
 use crate::kv::{history, tombstone};
 use crate::schema::{SM, sm};
 use crate::store::Store;
-use crate::version::{VERSION_OF_AGENTS, VERSION_OF_SESSIONS};
+use crate::version::VERSION_OF_SESSIONS;
 use crate::view::read_applied_index;
 use crate::writes::Writes;
 use crate::{Changes, Command, CommandTimes, Index, Outcome, StateError, lock, times, version};
@@ -26,7 +26,7 @@ impl Store {
     pub fn batch(&self) -> Result<Batch<'_>, StateError> {
         let mut writes = Writes::begin(self)?;
         let cluster_version_at_start = version::current(&writes)?;
-        writes.history.is_on = cluster_version_at_start >= VERSION_OF_AGENTS;
+        writes.history.set_version(cluster_version_at_start);
         let applied = read_applied_index(&writes.tables, &writes.txn)?;
         Ok(Batch { writes, applied, last_command_index: applied, result_bytes: 0, cluster_version_at_start })
     }

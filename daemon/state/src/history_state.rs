@@ -6,6 +6,7 @@ use crate::checksum::WriteTxn;
 use crate::codec::{Reader, Writer};
 use crate::fields::{Decode, Encode, encoded, fields};
 use crate::schema::{SM, Tables, sm};
+use crate::version::{VERSION_OF_AGENTS, VERSION_OF_SAFE_DEFAULTS};
 use heed::RoTxn;
 
 /// The time after which a spent unit is available again: 200 units per second.
@@ -44,7 +45,7 @@ impl HistoryBudget {
     pub(crate) fn available_units(&self, now_ms: u64, keep: KeepHistory) -> u64 {
         let units = match keep {
             KeepHistory::BestEffort => BUDGET_UNITS_MAX / 2,
-            KeepHistory::Required => BUDGET_UNITS_MAX,
+            KeepHistory::Required | KeepHistory::Undo => BUDGET_UNITS_MAX,
             KeepHistory::Never => 0,
         };
         let spent_ms = self.full_again_at_ms.saturating_sub(now_ms);
@@ -62,6 +63,8 @@ impl HistoryBudget {
 pub(crate) struct HistoryState {
     /// Whether the cluster version has a history.
     pub(crate) is_on: bool,
+    /// Whether the cluster version keeps the value before the last write of a series, and gives changes a mark.
+    pub(crate) keeps_last_value: bool,
     /// The encoded author of the current command.
     pub(crate) author: Vec<u8>,
     /// Whether the current command keeps old values.
@@ -78,12 +81,19 @@ impl HistoryState {
         let Attribution { author, keep_history } = Attribution::default();
         Ok(HistoryState {
             is_on: false,
+            keeps_last_value: false,
             author: encoded(&author),
             keep_old_values: keep_history,
             budget,
             oldest_change_ms: None,
             stored_budget: budget,
         })
+    }
+
+    /// Selects the rules of this cluster version.
+    pub(crate) fn set_version(&mut self, version: u32) {
+        self.is_on = version >= VERSION_OF_AGENTS;
+        self.keeps_last_value = version >= VERSION_OF_SAFE_DEFAULTS;
     }
 
     /// Sets the author of the next command.

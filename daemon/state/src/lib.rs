@@ -89,8 +89,8 @@ pub use join_token::{
     JoinTokenRevocation, JoinTokenUse, RevokeJoinToken, UseJoinToken,
 };
 pub use kv::{
-    ChangeKind, DeletionTarget, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch, KvBatchOutcome, KvWrite,
-    ListIndexScan, ListLimit, OldValue, STEP_KEYS_MAX, WriteInfo,
+    ChangeKind, ChangeMark, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch, KvBatchOutcome, KvWrite,
+    ListIndexScan, ListLimit, OldValue, WriteInfo,
 };
 pub use limits::RowLimit;
 pub use link::{IncomingLink, Link, OutgoingLink, WriteLink};

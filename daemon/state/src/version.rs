@@ -82,7 +82,7 @@ pub(crate) fn raise(w: &mut Writes<'_>, to: u32) -> Result<Outcome, StateError> 
         return Ok(Outcome::Written(false));
     }
     w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_VERSION_KEY, &encoded(&to))?;
-    w.history.is_on = to >= VERSION_OF_AGENTS;
+    w.history.set_version(to);
     w.changes.affects_cluster_metadata = true;
     Ok(Outcome::Written(true))
 }

@@ -69,7 +69,6 @@ fn a_second_undo_is_refused_and_a_new_prefix_is_restored_completely() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     konsulctl::run_ok(node, "kv put app/color blue");
-    // A client of the port is another author than an administrator, so the changes do not count as one.
     put(node, "", "mistake");
     konsulctl::run_ok(node, "kv undo app/color --yes");
     let refusal = konsulctl::run_failing(node, "kv undo app/color --yes");
@@ -78,6 +77,15 @@ fn a_second_undo_is_refused_and_a_new_prefix_is_restored_completely() {
     let undo = changes(node, "")[0]["index"].clone();
     konsulctl::run_ok(node, &format!("kv undo app/color --yes --to {undo}"));
     assert_eq!(konsulctl::run_ok(node, "kv get app/color"), "mistake");
+
+    // A value that an ordinary write brings back is no undo, and quick writes lose only older values.
+    for value in ["off", "on", "off", "on", "off", "on"] {
+        konsulctl::run_ok(node, &format!("kv put flag {value}"));
+    }
+    konsulctl::run_ok(node, "kv undo flag --yes");
+    assert_eq!(konsulctl::run_ok(node, "kv get flag"), "off");
+    let history = konsulctl::run_ok(node, "kv history flag");
+    assert!(history.contains("changed (undo)") && history.contains("changed (merged)"), "{history}");
 
     let names = ["app/color", "app/font", "app/size"];
     names.iter().for_each(|name| drop(konsulctl::run_ok(node, &format!("kv put {name} new"))));

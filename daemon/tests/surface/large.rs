@@ -93,18 +93,23 @@ fn a_large_list_is_complete_and_the_same_for_every_client() {
 }
 
 #[test]
-fn a_large_tree_is_deleted_in_steps_and_its_watchers_are_woken() {
+fn a_large_tree_is_deleted_at_one_index_and_its_watchers_are_woken() {
     let cluster = single_node("");
     let node = &cluster.nodes[0];
     fill(node, "t/", 12_000);
     assert_eq!(send_request(node, "PUT", "/v1/kv/t", b"beside").body, b"true");
-    let steps = || node.metric("konsul_raft_apply_total", "batch").unwrap();
-    let (before, address) = (steps(), node.http);
+    let address = node.http;
+    let index = send_request(node, "GET", "/v1/kv/t/?keys", b"").header("X-Consul-Index").unwrap().to_owned();
+    let path = format!("/v1/kv/t/?keys&index={index}&wait=60s");
+    let waiting_for_tree = thread::spawn(move || client::get(Address(address), &path).unwrap().status);
+    let batches = || node.metric("konsul_raft_apply_total", "batch").unwrap();
+    let batches_before = batches();
     let index = send_request(node, "GET", "/v1/kv/t/05000", b"").header("X-Consul-Index").unwrap().to_owned();
     let path = format!("/v1/kv/t/05000?index={index}&wait=60s");
     let waiting = thread::spawn(move || client::get(Address(address), &path).unwrap().status);
     assert_eq!(send_request(node, "DELETE", "/v1/kv/t/?recurse", b"").body, b"true");
-    assert_eq!(steps() - before, 1.0, "10,000 keys, and then the rest");
+    assert_eq!((batches(), node.metric("konsul_raft_apply_total", "kv_delete_tree").unwrap()), (batches_before, 1.0));
+    assert_eq!(waiting_for_tree.join().unwrap(), 404, "no watcher sees a part of the tree");
     assert_eq!(waiting.join().unwrap(), 404);
     assert_eq!(text(&send_request(node, "GET", "/v1/kv/?keys", b"")), r#"["t"]"#);
 }

@@ -20,8 +20,8 @@ use std::time::Duration;
 /// `konsulctl kv history`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The cluster keeps the last 10 values of a key for 30 days. Changes by one client within a minute \
-                  count as one. To restore an old value, use `konsulctl kv undo`.\n\n\
+    after_help = "The cluster keeps the last 10 values of a key for 30 days. Of writes by one client that are at most a minute \
+                  apart, it keeps the first and the last, and shows the others as merged. To restore an old value, use `konsulctl kv undo`.\n\n\
                   Examples:\n  konsulctl kv history app/color\n  konsulctl kv history app/ --recurse --since 1d"
 )]
 pub(crate) struct HistoryArgs {
@@ -76,6 +76,15 @@ pub(super) async fn run(args: &HistoryArgs, context: &Context) -> anyhow::Result
     Ok(Exit::Done)
 }
 
+fn kind_cell(change: &KeyChange) -> String {
+    let note = match change {
+        KeyChange { merged: true, .. } => " (merged)",
+        KeyChange { undo: true, .. } => " (undo)",
+        KeyChange { .. } => "",
+    };
+    format!("{}{note}", ApiNameCell(change.kind))
+}
+
 fn old_value_cell(change: &KeyChange) -> String {
     match change.old.as_ref().and_then(|old| old.value.as_deref()) {
         Some(value) => value_as_table_cell(value),
@@ -96,7 +105,7 @@ pub(super) async fn fetch(key: &Key, context: &Context) -> anyhow::Result<Histor
 /// Returns a table of changes. `last` is the name of the last column, and `cell` returns its content.
 fn changes_table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
     let row = |c: &KeyChange| {
-        output::row(&[&format_time(c.time), &c.index, &describe_writer(&c.writer), &ApiNameCell(c.kind), &cell(c)])
+        output::row(&[&format_time(c.time), &c.index, &describe_writer(&c.writer), &kind_cell(c), &cell(c)])
     };
     output::table(&["TIME", "INDEX", "BY", "CHANGE", last], changes.iter().map(row))
 }

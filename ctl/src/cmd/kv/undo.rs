@@ -8,7 +8,7 @@ use super::{
     key::Key,
 };
 use crate::{
-    client::path::Path,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
     keys::{
@@ -82,9 +82,10 @@ async fn undo_change(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit>
     if !is_confirmed(undo, &format!("Restore the value that {key} had before {}?", describe(change)), context)? {
         bail!("{key} was not changed");
     }
-    let index = Some(now.map_or(0, |now| now.modify_index));
-    let write = KeyWrite { key: key.as_ref().to_vec(), value_and_flags: Some((value.clone(), old.flags)), index };
-    if send(vec![write], false, context).await? == 0 {
+    let index = now.map_or(0, |now| now.modify_index);
+    let path = Path::kv(key).with_param("cas", &index).with_param("flags", &old.flags).with_flag("undo", true);
+    let is_written: bool = context.client.send_for_json(&ApiRequest::put(path).bytes(value.clone())).await?;
+    if !is_written {
         bail!("{key} was not changed, because another client changed it at the same time");
     }
     context.output.print_result(&true, || format!("{key} was reverted to its value of {}", format_time(old.time)))
@@ -113,10 +114,11 @@ fn change_to_undo<'h>(undo: &UndoArgs, now: Option<&KvEntry>, history: &'h Histo
              `konsulctl audit` shows when, and `konsulctl snapshot get WHERE {key} --at TIME` reads its value from before"
         );
     }
-    // The last change was an undo if the key again has the value that the change before it replaced.
-    let earlier_value = changes.get(1).and_then(|change| change.old.as_ref());
-    if earlier_value.is_some_and(|earlier| matches_old_value(now, earlier)) {
+    if last.undo {
         bail!("{} has already restored an older value of {key}; {others}", describe(last));
+    }
+    if last.merged {
+        bail!("the value of {key} before its last write was not kept, because quick writes were merged; {others}");
     }
     Ok(last)
 }
@@ -143,10 +145,6 @@ fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChan
         return format!("{why}; to undo the whole restore, run `konsulctl snapshot restore WHERE --at-index {before}`");
     }
     let mut why = format!("{key} had no older value");
-    // A change has the index of its first write, so a higher index of the key means that several writes were merged.
-    if undo.to.is_none() && now.is_some_and(|now| now.modify_index > change.index) {
-        why += ", because changes by one client within a minute of each other count as one";
-    }
     if now.is_some() {
         why += &format!("; to remove it, run `konsulctl kv delete {key}`");
     }
@@ -188,7 +186,7 @@ async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exi
     if written < deleted.len() {
         context.output.note(&format!("not changed, because they exist again: {}", keys(deleted.len() - written)));
     }
-    let has_more = deletion_has_earlier_part(&last, prefix, context).await;
+    let has_more = deletion_has_earlier_part(&last, &deleted, prefix, context).await;
     context.output.print_result(&serde_json::json!({ "written": written, "more": has_more }), || {
         let more =
             if has_more { ". That client deleted more keys just before: repeat this command for them" } else { "" };
@@ -196,9 +194,13 @@ async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exi
     })
 }
 
-/// Returns whether the deletion that is the last one now may belong to the same command as the undone one.
-async fn deletion_has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
+/// Returns whether the deletion that is the last one now may belong to the same command as the undone one, which has removed `deleted`.
+async fn deletion_has_earlier_part(undone: &KeyChange, deleted: &[KeyChange], prefix: &Key, context: &Context) -> bool {
     let Ok(Some(earlier)) = last_deletion(prefix, context).await else { return false };
+    // A restore or another write came between the two deletions.
+    if deleted.iter().any(|change| change.old.as_ref().is_some_and(|old| old.index > earlier.index)) {
+        return false;
+    }
     let Some(undone_ms) = undone.time else { return false };
     let Some(earlier_ms) = earlier.time else { return false };
     earlier.writer == undone.writer && undone_ms.saturating_sub(earlier_ms) < millis(DELETION_PART_INTERVAL_MAX)

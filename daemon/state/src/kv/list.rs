@@ -53,6 +53,12 @@ pub struct KeyList<'v> {
 const DUPLICATES_BEFORE_SEEK: usize = 16;
 
 impl View {
+    /// Returns the number of keys that start with `prefix`, counted up to `max`.
+    pub fn kv_count(&self, prefix: &[u8], max: usize) -> Result<usize, StateError> {
+        let entries = self.store.tables.at(KV).scan_prefix(&self.txn, prefix)?.take(max);
+        entries.map(|entry| entry.map(|_| 1_usize)).sum()
+    }
+
     /// Returns the entries under a prefix; `None`: they exceed the limit.
     pub fn kv_list(&self, prefix: &[u8], mut limit: ListLimit) -> Result<Option<EntryList<'_>>, StateError> {
         let mut entries = Vec::new();

@@ -6,14 +6,12 @@ pub(crate) mod history;
 mod list;
 mod record;
 pub(crate) mod tombstone;
-mod tree_deletion;
 mod write;
 
 pub use batch::{KvBatch, KvBatchOutcome};
-pub use history::{ChangeKind, ForgetHistory, KeyChange, OldValue, WriteInfo};
+pub use history::{ChangeKind, ChangeMark, ForgetHistory, KeyChange, OldValue, WriteInfo};
 pub use list::{EntryList, KeyList, ListIndexScan, ListLimit};
 pub use record::Entry;
-pub use tree_deletion::{DeletionTarget, STEP_KEYS_MAX};
 pub use write::KvWrite;
 
 pub(crate) use dry_run::DryRun;

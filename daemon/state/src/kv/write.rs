@@ -175,7 +175,7 @@ pub(crate) fn put_with_lock_change(
         let stamp = history::stamp_of(&w.tables, &old);
         return w.put(KV, key, &[head.encode(&stamp).bytes(), &stamp, value]);
     }
-    let change = history::effect_of_write(w, index, old.as_ref())?;
+    let change = history::effect_of_write(w, index, key, old.as_ref())?;
     w.put(KV, key, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::record_change(w, index, key, change.previous, ChangeKind::Changed)
 }
@@ -201,7 +201,7 @@ fn set(
     }
     let is_new = old.is_none();
     let head = head_after_write(old.map(|old| old.head), &set, index);
-    let change = history::effect_of_write(w, index, old.as_ref())?;
+    let change = history::effect_of_write(w, index, key, old.as_ref())?;
     // The checksum of the old record is passed on, which saves a second lookup.
     let replaced = old.map(|old| Checksum::of_record(w.tables.at(KV).id.number, key, old.record)).unwrap_or_default();
     w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
@@ -222,7 +222,7 @@ fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -
     if expected.is_some_and(|e| e != head.modify_index) {
         return Ok(WriteEffect::ConditionFailed);
     }
-    let ended = history::state_before_deletion(w, &old)?;
+    let ended = history::state_before_deletion(w, index, &old)?;
     w.delete(KV, key)?;
     history::record_change(w, index, key, ended, ChangeKind::Deleted)?;
     if let Some(session) = head.session {

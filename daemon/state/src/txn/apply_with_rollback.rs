@@ -6,7 +6,7 @@ use crate::catalog::{
     capacity_refusal, invalid_reason, put_check, put_node, put_service, remove_check, remove_node, remove_service,
 };
 use crate::codec::{DecodeError, Reader};
-use crate::kv::{DryRun, STEP_KEYS_MAX};
+use crate::kv::DryRun;
 use crate::lock::{self, LockRefusal, SessionId};
 use crate::rows;
 use crate::schema::{KV, NODES, Tables};
@@ -17,6 +17,9 @@ use crate::{
     TxnOp,
 };
 use heed::RoTxn;
+
+/// The largest tree that such a transaction deletes, because it keeps a copy of every key until it has succeeded.
+const TREE_KEYS_MAX: usize = 10_000;
 
 pub(super) fn apply(w: &mut Writes<'_>, index: Index, ops: &[TxnOp<'_>]) -> Result<Outcome, StateError> {
     let bytes_max = w.result_bytes_max;
@@ -57,7 +60,7 @@ fn apply_op(
             return apply_catalog_op(w, index, catalog, results);
         }
         TxnOp::Write(KvWrite::DeleteTree { prefix })
-            if w.tables.at(KV).scan_prefix(&w.txn, prefix)?.nth(STEP_KEYS_MAX).is_some() =>
+            if w.tables.at(KV).scan_prefix(&w.txn, prefix)?.nth(TREE_KEYS_MAX).is_some() =>
         {
             let why = "the tree is too large to be deleted together with locks or services; delete it in a separate \
                        request";

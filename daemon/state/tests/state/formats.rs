@@ -146,6 +146,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
             ),
         ),
         ("judged-by-user", acl_checked(Author::UnixUser(300), KeepHistory::Never)),
+        ("judged-as-undo", acl_checked(Author::UnixUser(300), KeepHistory::Undo)),
         ("judged-with-basis", acl_checked_with_basis()),
         ("register-with-locality", register_with_locality()),
         ("acl-token-with-offset", Command::Acl(AclWrite::Token(AclToken { expiry_offset: "+02:00", ..acl_token() }))),

@@ -2,10 +2,10 @@
 
 use crate::common::{TestStore, encoded};
 use konsul_state::{
-    AclChecked, Attribution, Author, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
-    FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session,
-    SessionBehavior, SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION,
-    VERSION_OF_SESSIONS, prepend_times,
+    AclChecked, Attribution, Author, CatalogWrite, ChangeKind, ChangeMark, Command, CommandTimes, Digest,
+    ForgetHistory, FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore,
+    Session, SessionBehavior, SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS,
+    VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SAFE_DEFAULTS, VERSION_OF_SESSIONS, prepend_times,
 };
 use std::cell::{Cell, RefCell};
 
@@ -84,6 +84,18 @@ impl Log {
         changes.iter().map(|change| (change.kind, change.old.map(|old| text(old.value)))).collect()
     }
 
+    /// Returns the old values of a key, newest first, with `merged` for a gap and `-` for any other change without one.
+    fn old_values(&self, key: &str) -> Vec<String> {
+        let view = self.store.store.view().unwrap();
+        let changes = view.kv_history(key.as_bytes()).unwrap();
+        let texts = changes.iter().map(|change| match change.old {
+            Some(old) => String::from_utf8_lossy(old.value).into_owned(),
+            None if change.is_merged => "merged".to_owned(),
+            None => "-".to_owned(),
+        });
+        texts.collect()
+    }
+
     /// Returns the number of kept changes of all keys.
     fn change_count(&self) -> usize {
         self.store.store.view().unwrap().kv_changes(None).unwrap().count()
@@ -131,7 +143,7 @@ fn the_first_value_of_a_key_is_kept_although_its_author_replaces_it_at_once() {
 }
 
 #[test]
-fn changes_by_one_author_within_a_minute_are_coalesced() {
+fn before_version_8_a_series_of_changes_keeps_only_its_first_one() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"old");
     for n in 0..10_u8 {
@@ -148,7 +160,7 @@ fn changes_by_one_author_within_a_minute_are_coalesced() {
 }
 
 #[test]
-fn a_key_that_one_author_creates_and_deletes_within_a_minute_leaves_no_history() {
+fn before_version_8_a_key_that_one_author_creates_and_deletes_within_a_minute_leaves_no_history() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     log.delete(ALICE, "a");
@@ -156,6 +168,73 @@ fn a_key_that_one_author_creates_and_deletes_within_a_minute_leaves_no_history()
     log.set(ALICE, "a", b"1");
     log.delete(BOB, "a");
     assert_eq!(log.history("a")[0], ended(ChangeKind::Deleted, "1"));
+}
+
+#[test]
+fn the_value_before_the_last_write_is_kept_and_the_history_shows_where_older_ones_were_merged() {
+    let log = Log::new(VERSION_OF_SAFE_DEFAULTS);
+    ["first", "second", "good"].into_iter().for_each(|value| log.set(ALICE, "a", value.as_bytes()));
+    assert_eq!(log.old_values("a"), ["second", "first", "-"]);
+    log.set(ALICE, "a", b"typo");
+    assert_eq!(log.old_values("a"), ["good", "merged", "first", "-"]);
+    log.delete(ALICE, "a");
+    assert_eq!(log.old_values("a"), ["typo", "good", "merged", "first", "-"]);
+    log.set(ALICE, "new", b"1");
+    log.delete(ALICE, "new");
+    assert_eq!(log.old_values("new"), ["1", "-"]);
+}
+
+#[test]
+fn a_series_keeps_its_last_value_without_units_of_the_budget() {
+    let log = Log::new(VERSION_OF_SAFE_DEFAULTS);
+    // Each of these values costs 257 of the 10,000 units.
+    let large = |n: u8| vec![n; 1 << 20];
+    (0..50).for_each(|n| log.set(ALICE, "series", &large(n)));
+    log.set(BOB, "other", &large(0));
+    log.set(ALICE, "other", b"");
+    assert!(log.history("other")[0].1.is_some(), "the series has left the units to other clients");
+    (0..50).for_each(|n| log.set(if n % 2 == 0 { BOB } else { ALICE }, "other", &large(n)));
+    assert_eq!(log.history("other")[0].1, None, "the units are used up");
+    log.set(ALICE, "series", b"last");
+    assert!(log.old_values("series")[0].as_bytes() == large(49));
+}
+
+#[test]
+fn a_series_drops_neither_value_of_an_undoable_write_or_an_undo() {
+    for (keep, mark) in [(KeepHistory::Required, ChangeMark::Undoable), (KeepHistory::Undo, ChangeMark::Undo)] {
+        let log = Log::new(VERSION_OF_SAFE_DEFAULTS);
+        ["1", "2", "before"].into_iter().for_each(|value| log.set(ALICE, "a", value.as_bytes()));
+        log.propose(ALICE, keep, &KvWrite::Set { key: b"a", value: b"chosen", flags: 0 });
+        assert_eq!(log.store.store.view().unwrap().kv_history(b"a").unwrap()[0].mark, mark);
+        ["3", "4", "5", "6"].into_iter().for_each(|value| log.set(ALICE, "a", value.as_bytes()));
+        assert_eq!(log.old_values("a"), ["5", "merged", "chosen", "before", "2", "1", "-"]);
+    }
+}
+
+#[test]
+fn a_transaction_in_a_series_is_one_change_and_a_failed_one_drops_no_value() {
+    let log = Log::new(VERSION_OF_SAFE_DEFAULTS);
+    ["1", "2", "3"].into_iter().for_each(|value| log.set(ALICE, "a", value.as_bytes()));
+    let set = |value| TxnOp::Write(KvWrite::Set { key: b"a", value, flags: 0 });
+    let lock = LockWrite { acquire: true, key: b"b", value: b"", flags: 0, session: [9; 16] };
+    log.propose(ALICE, KeepHistory::BestEffort, &vec![set(b"4"), TxnOp::Lock(lock)]);
+    assert_eq!(log.old_values("a"), ["2", "1", "-"]);
+    log.propose(ALICE, KeepHistory::BestEffort, &vec![set(b"4"), set(b"5")]);
+    assert_eq!(log.old_values("a"), ["3", "merged", "1", "-"]);
+}
+
+#[test]
+fn a_series_from_before_version_8_is_shown_as_merged_and_continues_by_the_new_rule() {
+    let log = Log::new(VERSION_OF_SAFE_DEFAULTS - 1);
+    ["1", "2", "3"].into_iter().for_each(|value| log.set(ALICE, "a", value.as_bytes()));
+    let merged =
+        || log.store.store.view().unwrap().kv_history(b"a").unwrap().iter().map(|c| c.is_merged).collect::<Vec<_>>();
+    assert_eq!(log.old_values("a"), ["1", "-"]);
+    assert_eq!(merged(), [true, false]);
+    log.apply(&encoded(&Command::Upgrade(UpgradeCluster { target_version: VERSION_OF_SAFE_DEFAULTS })));
+    log.set(ALICE, "a", b"4");
+    assert_eq!(log.old_values("a"), ["3", "1", "-"]);
+    assert_eq!(merged(), [false, true, false]);
 }
 
 #[test]
@@ -214,6 +293,11 @@ fn a_restore_is_the_author_of_the_values_that_it_writes() {
     let view = log.store.store.view().unwrap();
     let newest = view.kv_history(b"a").unwrap()[0];
     assert_eq!((newest.kind, newest.write_info.author), (ChangeKind::Changed, Author::Restore));
+    log.set(BOB, "a", b"3");
+    let view = log.store.store.view().unwrap();
+    let authors: Vec<Author<'_>> =
+        view.kv_history(b"a").unwrap().iter().map(|change| change.write_info.author).collect();
+    assert_eq!(authors, [BOB, Author::Restore, ALICE], "the next change does not hide the restore");
 }
 
 #[test]
@@ -381,6 +465,9 @@ fn an_older_cluster_version_records_no_history() {
 fn the_history_is_independent_of_apply_batching() {
     let log = Log::new(VERSION_OF_AGENTS);
     for n in 0..200_u32 {
+        if n == 100 {
+            log.apply(&encoded(&Command::Upgrade(UpgradeCluster { target_version: VERSION_OF_SAFE_DEFAULTS })));
+        }
         log.wait(u64::from(n % 7) * 20_000);
         let author = if n % 3 == 0 { ALICE } else { BOB };
         log.set(author, &format!("a/{}", n % 5), format!("{n}").as_bytes());

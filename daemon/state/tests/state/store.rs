@@ -2,9 +2,9 @@
 
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
-    AdmitMember, Changes, CheckPoint, Command, DecodeError, DeletionTarget, Entry, FormCluster, Index, KEY_BYTES_MAX,
-    KvBatch, KvWrite, Outcome, Record, RecordLoader, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX,
-    TxnOp, TxnResult, UpgradeCluster, VERSION_MAX,
+    AdmitMember, Changes, CheckPoint, Command, DecodeError, Entry, FormCluster, Index, KEY_BYTES_MAX, KvBatch, KvWrite,
+    Outcome, Record, RecordLoader, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX, TxnOp, TxnResult,
+    UpgradeCluster, VERSION_MAX,
 };
 use std::os::unix::fs::FileExt;
 
@@ -490,32 +490,6 @@ fn filled(keys: impl Iterator<Item = String>, value: &[u8]) -> TestStore {
     let ops = keys.iter().map(|key| set(key.as_bytes(), value)).collect();
     node.apply(2, &Command::Batch(KvBatch { atomic: false, ops }));
     node
-}
-
-#[test]
-fn deleting_a_tree_in_steps_removes_all_its_keys_and_no_others() {
-    // The keys include prefixes of other keys, long common prefixes, and neighbours on both sides.
-    let tree =
-        (0..40).flat_map(|n| [format!("t/{n}"), format!("t/{n}/a"), format!("t/{n}/a/b"), format!("t/long/{n:09}")]);
-    let beside = ["s".to_owned(), "t".to_owned(), "t0".to_owned()];
-    let all: Vec<String> = tree.chain(["t/".to_owned()]).chain(beside.clone()).collect();
-    for keys_max in [1, 2, 7, 50, 160, 161, 1000] {
-        let node = filled(all.iter().cloned(), b"v");
-        let (mut index, mut left) = (3, 161);
-        while let Some(parts) = node.store.view().unwrap().first_deletion_step(b"t/", keys_max).unwrap() {
-            let ops = parts.iter().map(DeletionTarget::to_delete_write).collect();
-            node.apply(index, &Command::Batch(KvBatch { atomic: false, ops }));
-            let now = node.store.view().unwrap().kv_count(b"t/", usize::MAX).unwrap();
-            assert_eq!(left - now, keys_max, "each step deletes as much as it may");
-            (index, left) = (index + 1, now);
-        }
-        assert!(left <= keys_max);
-        node.apply(index, &Command::Kv(KvWrite::DeleteTree { prefix: b"t/" }));
-        let view = node.store.view().unwrap();
-        let found: Vec<_> = list(&view, b"").entries.iter().map(|entry| entry.key.to_vec()).collect();
-        assert_eq!(found, beside.clone().map(String::into_bytes));
-        assert_eq!(list_index(&node, b"t/"), index);
-    }
 }
 
 #[test]

@@ -8,11 +8,10 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, LINKED_DC, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::kv;
-use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use konsul_api::batch::BatchResponse;
 use konsul_api::number::to_u64;
-use konsul_state::{Command, KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
+use konsul_state::{KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
 use std::borrow::Cow;
 
 pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
@@ -29,7 +28,7 @@ const fn route(method: Method) -> Route {
 
 const UNDOABLE: Param = Param::flag(
     "undoable",
-    "Keep the old values in the history, also of keys that this client created a moment ago. If it cannot keep the values of \
+    "Keep the old values in the history, and never merge these changes. If it cannot keep the values of \
      the deleted keys, change nothing. Not for `delete-tree`.",
 );
 
@@ -102,9 +101,6 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
         object::parse_body(&text).map_err(|wrong: JsonError| bad(wrong.human_readable_message()))?;
     let ops = ops.ok_or_else(|| bad("`ops` is missing".to_owned()))?;
     let batch = KvBatch { atomic, ops: validate_writes(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
-    if batch.ops.iter().any(|op| matches!(op, KvWrite::DeleteTree { .. })) {
-        command_cost::estimate_or_reject(context, &Command::Batch(batch.clone())).await?;
-    }
     let is_undoable = api_request.query.has("undoable");
     let keep_history = if is_undoable { KeepHistory::Required } else { KeepHistory::BestEffort };
     let proposer = context.client_proposer(api_request).with_history(keep_history);

@@ -6,7 +6,7 @@ use konsul_api::history::{
     AuthorKind, ChangeAuthor, ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue,
 };
 use konsul_api::kv::NOTIFICATIONS_KEY;
-use konsul_state::{Author, ChangeKind, StateError, View, WriteInfo};
+use konsul_state::{Author, ChangeKind, ChangeMark, StateError, View, WriteInfo};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use uuid::Uuid;
@@ -119,7 +119,7 @@ fn top_level_prefix(key: &[u8]) -> &[u8] {
 }
 
 /// Returns the newest changes of all keys that the client may read, without old values. Konsul's own record of notifications would fill the
-/// list while something fails, so it is left out.
+/// list while something fails, and so would the heartbeats of applications all the time, so both are left out.
 pub(crate) fn newest_visible_changes(
     view: &View,
     guard: &AclGuard,
@@ -128,7 +128,8 @@ pub(crate) fn newest_visible_changes(
     let mut groups = NewestChangeGroups::new(OVERVIEW_GROUPS_MAX);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
-        let is_omitted = omits_locks && was_ever_locked(view, change.key)?;
+        let is_omitted =
+            change.mark == ChangeMark::ContinuesSeries || (omits_locks && was_ever_locked(view, change.key)?);
         let is_listed = !is_omitted && change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key);
         if is_listed && groups.add(change).is_break() {
             break;
@@ -170,6 +171,8 @@ pub(crate) fn to_api(
             ChangeKind::Changed => Kind::Changed,
             ChangeKind::Deleted => Kind::Deleted,
         },
+        merged: change.is_merged,
+        undo: change.mark == ChangeMark::Undo,
         old,
         group: None,
     })
@@ -213,7 +216,14 @@ mod tests {
 
     fn change<'k>(key: &'k str, kind: ChangeKind, index: u64, author: Author<'k>) -> konsul_state::KeyChange<'k> {
         let write_info = WriteInfo { index: Index::new(index), time_ms: Some(index * 1_000), author };
-        konsul_state::KeyChange { key: key.as_bytes(), kind, write_info, old: None }
+        konsul_state::KeyChange {
+            key: key.as_bytes(),
+            kind,
+            mark: ChangeMark::None,
+            is_merged: false,
+            write_info,
+            old: None,
+        }
     }
 
     #[test]

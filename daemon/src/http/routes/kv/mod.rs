@@ -2,8 +2,6 @@
 
 pub(crate) mod batch;
 pub(crate) mod changes;
-pub(crate) mod command_cost;
-mod delete_tree;
 pub(crate) mod history;
 pub(crate) mod key_page;
 mod query;
@@ -25,7 +23,7 @@ use crate::http::routes::session::id;
 use bytes::Bytes;
 use hyper::Response;
 use konsul_api::number::to_u64;
-use konsul_state::{KEY_BYTES_MAX, KeepHistory, KvWrite, Level, LockWrite, Resource};
+use konsul_state::{KEY_BYTES_MAX, KeepHistory, KvWrite, Level, LockWrite, Resource, VERSION_OF_SAFE_DEFAULTS};
 use query::{KvQuery, ResponseShape};
 use std::sync::Arc;
 
@@ -38,7 +36,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::StateQuery(parse_query)),
     RouteBuilder::write(Method::Put, PATH_TEMPLATE, "Write a key; the body is the value")
         .read_params(ReadParamSupport::ValidatedOnly)
-        .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL_KEY, LINKED_DC])
+        .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, UNDO, LITERAL_KEY, LINKED_DC])
         .crosses_links_naming(Resource::Key)
         .permission(RequiredPermission::Write(Resource::Key))
         .body(RequestBody::Bytes { description: "The value." })
@@ -64,7 +62,7 @@ const FLAGS: Param = Param::new("flags", "An unsigned number that is stored with
 const ACQUIRE: Param = Param::new("acquire", "Acquire the lock for this session.");
 const RELEASE: Param = Param::new("release", "Release the lock of this session.");
 const RECURSE_GET: Param = Param::flag("recurse", "Every entry whose key starts with the path.");
-const RECURSE_DELETE: Param = Param::flag("recurse", "Delete every key that starts with the path.");
+const RECURSE_DELETE: Param = Param::flag("recurse", "Delete every key that starts with the path, at one index.");
 const KEYS: Param = Param::flag("keys", "Only the keys that start with the path.");
 const SEPARATOR: Param = Param::new("separator", "Cut each key after the first separator behind the prefix.");
 const LITERAL_KEY: Param = Param::flag(
@@ -74,6 +72,11 @@ const LITERAL_KEY: Param = Param::flag(
 );
 const UNDOABLE: Param =
     Param::flag("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
+const UNDO: Param = Param::flag(
+    "undo",
+    "Mark the change as an undo in the history, so that `konsulctl kv undo` does not revert it by mistake. Changes have \
+     marks since cluster version 8.",
+);
 const RAW: Param = Param::flag("raw", "Return the value itself instead of JSON.");
 const KEY_LENGTH: Param = Param::new("key_bytes", "The length of the key.");
 const VALUE_LENGTH: Param = Param::new("value_bytes", "The length of the value.");
@@ -108,8 +111,8 @@ async fn put(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) ->
     let is_prefix = false;
     check_key(key, is_prefix)?;
     request.query.check_exclusive(&["cas", "acquire", "release"])?;
-    request.query.check_exclusive(&["undoable", "acquire"])?;
-    request.query.check_exclusive(&["undoable", "release"])?;
+    request.query.check_exclusive(&["undoable", "undo", "acquire"])?;
+    request.query.check_exclusive(&["undoable", "undo", "release"])?;
     let flags = request.query.uint("flags")?.unwrap_or(0);
     let cas = request.query.uint("cas")?;
     let lock = lock_params(&request.query)?;
@@ -151,16 +154,8 @@ async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Res
     let recurse = request.query.has("recurse");
     check_key(key, recurse)?;
     let cas = request.query.uint("cas")?;
-    if recurse {
-        // An undoable deletion is never split into steps, because the history keeps only a deletion that is one command.
-        if request.query.has("undoable") {
-            return propose(context, request, KvWrite::DeleteTree { prefix: key }).await;
-        }
-        let deleting = delete_tree::delete(context, request, key);
-        let deleted = audited::audit_deletion(context, request, &[key], deleting, |is_done| *is_done).await?;
-        return Ok(bool_response(deleted, request.wants_pretty()));
-    }
     let write = match cas {
+        None if recurse => KvWrite::DeleteTree { prefix: key },
         None => KvWrite::Delete { key },
         Some(index) => KvWrite::DeleteCas { key, index },
     };
@@ -175,7 +170,14 @@ async fn propose(
     write: KvWrite<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let is_undoable = request.query.has("undoable");
-    let keep_history = if is_undoable { KeepHistory::Required } else { KeepHistory::BestEffort };
+    let is_undo = request.query.has(UNDO.name) && matches!(write, KvWrite::Set { .. } | KvWrite::Cas { .. });
+    let keep_history = if is_undoable {
+        KeepHistory::Required
+    } else if is_undo && context.cluster.consensus.cluster_version()? >= VERSION_OF_SAFE_DEFAULTS {
+        KeepHistory::Undo
+    } else {
+        KeepHistory::BestEffort
+    };
     let proposer = context.client_proposer(request).with_history(keep_history);
     let proposed = async {
         let written = proposer.propose(&write, |guard, _| authorize(guard, &write)).await;

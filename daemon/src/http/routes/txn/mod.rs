@@ -4,6 +4,7 @@ mod catalog;
 mod operation;
 mod permissions;
 mod response;
+mod result_size;
 
 use crate::acl::AclGuard;
 use crate::http::audited;
@@ -24,10 +25,9 @@ use crate::http::routes::catalog::host_protection;
 use crate::http::routes::catalog::json::is_checked_host;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::catalog::secrets::restore_password;
-use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
-use konsul_state::{Command, KvWrite, TxnOp, TxnOutcome, TxnResult, View};
+use konsul_state::{TxnOp, TxnOutcome, TxnResult, View};
 use operation::{Op, OpEnvelope, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -170,7 +170,7 @@ async fn propose(
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
     host_protection::protect_hosts_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
-    let result_bytes = estimate_result_bytes(context, &ops).await?;
+    let result_bytes = result_size::estimate_or_reject(context, &ops).await?;
     // Reserved until the results are encoded.
     let _reservation = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
@@ -206,17 +206,6 @@ async fn propose(
         return Ok(None);
     }
     Ok(Some(Err(failures)))
-}
-
-/// Returns the estimated size of the results, or 0 if no operation can be expensive. Fails if the transaction is too large to be proposed.
-async fn estimate_result_bytes(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<usize, ApiError> {
-    let may_be_expensive = ops
-        .iter()
-        .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
-    if !may_be_expensive {
-        return Ok(0);
-    }
-    Ok(command_cost::estimate_or_reject(context, &Command::Txn(ops.to_vec())).await?.result_bytes)
 }
 
 /// Returns the results that the client gets: with the empty entries of `get-or-empty`, and without those that it may not read.

@@ -3,10 +3,10 @@
 //! Each kept change is one row, in the order of the log. Another table has the indexes of these rows for each key, so both "the changes of
 //! this key" and "the oldest change" are found without a search.
 //!
-//! Two rules prevent programs from filling the history. A value that its author replaces within a minute is not kept, unless it was the
-//! first one, so heartbeats leave almost nothing.
-//! The changes also spend units, which are saved over time ([`crate::history_state`]). Both use the times in the log, so every
-//! node keeps the same changes. A write that keeps nothing reads and writes no table for it.
+//! Two rules prevent applications from filling the history. First, writes by one author that are at most a minute apart form a series, of
+//! which only the first and the last change are kept. So a heartbeat has two rows, and the value before the last write can still be
+//! restored. (Before cluster version 8, only the first change is kept.) Second, each further row spends units, which are saved over time
+//! ([`crate::history_state`]). Both rules use the times in the log, so every node keeps the same changes.
 
 mod forget;
 mod read;
@@ -14,7 +14,7 @@ mod stamp;
 
 pub use forget::ForgetHistory;
 pub(crate) use read::check_change_readable;
-pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
+pub use read::{ChangeKind, ChangeMark, KeyChange, OldValue, WriteInfo};
 pub(crate) use stamp::{check_record_readable, stamp_for_restored_value, stamp_of};
 
 use super::record::{RecordParts, decode_parts};
@@ -34,8 +34,8 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 const CHANGES_PER_KEY_MAX: usize = 10;
 /// The age at which a change is removed.
 const RETENTION_MS: u64 = 30 * 24 * 3_600_000;
-/// The time in which the changes by one author count as one.
-const COALESCE_WINDOW_MS: u64 = 60_000;
+/// The longest pause between two writes of a series.
+const SERIES_PAUSE_MS_MAX: u64 = 60_000;
 /// The number of expired changes that are removed with each log entry.
 const EXPIRED_PER_ENTRY_MAX: usize = 100;
 /// The approximate size of a row without its key and its value.
@@ -62,34 +62,71 @@ pub(super) enum PreviousKeyState {
     KeyAbsent,
     /// A value. This is the record of the key before the write.
     Value(Vec<u8>),
+    /// The same for a write that continues a series. Its row takes the place of the one at the index `replaces`.
+    ValueInSeries { record: Vec<u8>, replaces: Option<u64> },
     /// A key that its author created a moment ago, at this index.
     JustCreatedAtIndex(u64),
 }
 
-/// Returns the effect of a write. `old` is the record of the key before it. The previous state is kept unless the write continues a recent
-/// change by the same author, or the limits of the history do not allow it.
+/// Returns the effect of a write. `old` is the record of the key before it.
 pub(super) fn effect_of_write(
     w: &Writes<'_>,
     index: Index,
+    key: &[u8],
     old: Option<&RecordParts<'_>>,
 ) -> Result<HistoryEffect, StateError> {
     if !w.history.is_on {
         return Ok(HistoryEffect { stamp: Vec::new(), previous: PreviousKeyState::NotRecorded });
     }
-    let continued = old.map(|old| continued_change(w, index, old)).transpose()?.flatten();
+    let mut change_index = index.get();
     let previous = match old {
-        Some(_) if continued.is_some() => PreviousKeyState::NotRecorded,
-        Some(old) if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
-            PreviousKeyState::Value(record_to_keep(&w.tables, old))
-        }
+        Some(old) => match continued_change(w, index, old)? {
+            None => value_if_retained(w, old),
+            Some(last) if w.history.keeps_last_value && last.change_index != index.get() => {
+                value_in_series(w, key, old, last.change_index)?
+            }
+            Some(last) => {
+                change_index = last.change_index;
+                PreviousKeyState::NotRecorded
+            }
+        },
         None if available_budget_units(w) > 0 => PreviousKeyState::KeyAbsent,
-        Some(_) | None => PreviousKeyState::NotRecorded,
+        None => PreviousKeyState::NotRecorded,
     };
-    // Later changes by the same author continue the one that is kept.
-    let change_index = continued.map_or_else(|| index.get(), |stamp| stamp.change_index);
     Ok(HistoryEffect {
         stamp: WriteStamp { change_index, times: w.times, author: &w.history.author }.encode(),
         previous,
+    })
+}
+
+/// Returns the value to keep, if the limits of the history allow that.
+fn value_if_retained(w: &Writes<'_>, old: &RecordParts<'_>) -> PreviousKeyState {
+    match value_retention_refusal(old, 0, available_budget_units(w)) {
+        None => PreviousKeyState::Value(record_to_keep(&w.tables, old)),
+        Some(_) => PreviousKeyState::NotRecorded,
+    }
+}
+
+/// Returns the value to keep for a write that continues the change at `last_index`.
+fn value_in_series(
+    w: &Writes<'_>,
+    key: &[u8],
+    old: &RecordParts<'_>,
+    last_index: u64,
+) -> Result<PreviousKeyState, StateError> {
+    let replaces = match read_row(w, &row_key(last_index, key))?.map(|row| row.mark) {
+        // A person has chosen this value, so it stays whatever follows.
+        Some(ChangeMark::Undoable | ChangeMark::Undo) => return Ok(value_if_retained(w, old)),
+        Some(ChangeMark::ContinuesSeries) => Some(last_index),
+        Some(ChangeMark::None) | None => None,
+    };
+    // A replaced row makes the history no larger. So it needs no units, and a fast writer neither loses its last value nor uses up the units
+    // of other clients.
+    let is_free = replaces.is_some() && w.history.keep_old_values != KeepHistory::Never;
+    let available = if is_free { u64::MAX } else { available_budget_units(w) };
+    Ok(match value_retention_refusal(old, 0, available) {
+        None => PreviousKeyState::ValueInSeries { record: record_to_keep(&w.tables, old), replaces },
+        Some(_) => PreviousKeyState::NotRecorded,
     })
 }
 
@@ -107,18 +144,21 @@ fn continued_change<'t>(
     Ok((!begins_series).then_some(stamp))
 }
 
-/// Returns what the history records of a key that is deleted: that the same author has just created it, or else its value if the limits
-/// allow that.
-pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<PreviousKeyState, StateError> {
+/// Returns what the history records of a key that is deleted: its value, unless the same author has just created it as a lock, or in the
+/// same command. Before cluster version 8, no key that its author has just created leaves its value.
+pub(super) fn state_before_deletion(
+    w: &Writes<'_>,
+    index: Index,
+    old: &RecordParts<'_>,
+) -> Result<PreviousKeyState, StateError> {
     if !w.history.is_on {
         return Ok(PreviousKeyState::NotRecorded);
     }
-    Ok(match recent_same_author_stamp(w, old)?.filter(|stamp| stamp.change_index == old.head.create_index) {
-        Some(stamp) => PreviousKeyState::JustCreatedAtIndex(stamp.change_index),
-        None if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
-            PreviousKeyState::Value(record_to_keep(&w.tables, old))
-        }
-        None => PreviousKeyState::NotRecorded,
+    let created = old.head.create_index;
+    let is_transient = !w.history.keeps_last_value || old.head.lock_index > 0 || created == index.get();
+    Ok(match recent_same_author_stamp(w, old)? {
+        Some(stamp) if is_transient && stamp.change_index == created => PreviousKeyState::JustCreatedAtIndex(created),
+        Some(_) | None => value_if_retained(w, old),
     })
 }
 
@@ -134,11 +174,18 @@ pub(super) fn record_change(
         PreviousKeyState::NotRecorded => Ok(()),
         PreviousKeyState::KeyAbsent => add_change(w, index, key, ChangeKind::Created, &[]),
         PreviousKeyState::Value(record) => add_change(w, index, key, kind, &record),
+        PreviousKeyState::ValueInSeries { record, replaces } => {
+            if let Some(replaced) = replaces {
+                remove_change(w, replaced, key)?;
+            }
+            let units = if replaces.is_some() { 0 } else { HistoryBudget::cost_in_units(record.len()) };
+            add_row(w, index, key, NewRow { kind, mark: ChangeMark::ContinuesSeries, old: &record, units })
+        }
         // The author deletes a key that it has just created, which cancels the kept creation.
         PreviousKeyState::JustCreatedAtIndex(created) => {
             w.indexes.set(KV_CHANGES, index.get());
             let row = row_key(created, key);
-            match change_kind_of_row(w, &row)? {
+            match read_row(w, &row)?.map(|row| row.kind) {
                 None => Ok(()),
                 Some(ChangeKind::Created) => remove_change(w, created, key),
                 // One transaction deleted and created the key, so the change has an older value.
@@ -245,24 +292,43 @@ fn available_budget_units(w: &Writes<'_>) -> u64 {
     w.history.budget.available_units(w.times.cluster_ms, w.history.keep_old_values)
 }
 
-/// Returns the stamp of a value if the same author wrote it less than a minute ago, so that both changes may count as one. Returns `None`
-/// if the command requires the old value to be kept.
+/// Returns the stamp of a value if the same author wrote it less than a minute ago, so that both writes may be a series. Returns `None`
+/// if the command asks for the old value to be kept.
 fn recent_same_author_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<WriteStamp<'t>>, StateError> {
-    if w.history.keep_old_values == KeepHistory::Required {
+    if matches!(w.history.keep_old_values, KeepHistory::Required | KeepHistory::Undo) {
         return Ok(None);
     }
     let stamp = WriteStamp::decode(old.stamp).map_err(|e| KV.damaged(e))?;
     Ok(stamp.filter(|stamp| {
         stamp.author == w.history.author.as_slice()
-            && w.times.cluster_ms.saturating_sub(stamp.times.cluster_ms) < COALESCE_WINDOW_MS
+            && w.times.cluster_ms.saturating_sub(stamp.times.cluster_ms) < SERIES_PAUSE_MS_MAX
     }))
 }
 
-/// Adds a change, and removes older ones that are beyond the bounds. `old` is the record before the change; empty: the key was absent.
+/// Adds a change that continues no series. `old` is the record before the change; empty: the key was absent.
 fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, old: &[u8]) -> Result<(), StateError> {
+    let mark = match w.history.keep_old_values {
+        KeepHistory::Required if w.history.keeps_last_value => ChangeMark::Undoable,
+        KeepHistory::Undo => ChangeMark::Undo,
+        KeepHistory::Required | KeepHistory::BestEffort | KeepHistory::Never => ChangeMark::None,
+    };
+    add_row(w, index, key, NewRow { kind, mark, old, units: HistoryBudget::cost_in_units(old.len()) })
+}
+
+/// The content of a row, and the units of the budget that it costs.
+struct NewRow<'a> {
+    kind: ChangeKind,
+    mark: ChangeMark,
+    old: &'a [u8],
+    units: u64,
+}
+
+/// Adds the row of a change, and removes older ones that are beyond the bounds.
+fn add_row(w: &mut Writes<'_>, index: Index, key: &[u8], new: NewRow<'_>) -> Result<(), StateError> {
+    let NewRow { kind, mark, old, units } = new;
     let row = row_key(index.get(), key);
     w.indexes.set(KV_CHANGES, index.get());
-    let kind_in_same_entry = change_kind_of_row(w, &row)?;
+    let kind_in_same_entry = read_row(w, &row)?.map(|row| row.kind);
     if (kind_in_same_entry, kind) == (Some(ChangeKind::Created), ChangeKind::Deleted) {
         // A transaction created the key and deleted it.
         return remove_change(w, index.get(), key);
@@ -275,7 +341,7 @@ fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, ol
         return Ok(());
     }
     let stamp = WriteStamp { change_index: index.get(), times: w.times, author: &w.history.author }.encode();
-    let parts: [&[u8]; 3] = [&[ROW_VERSION, kind.tag()], &stamp, old];
+    let parts: [&[u8]; 3] = [&[ROW_VERSION, read::encode_tags(kind, mark)], &stamp, old];
     let bytes = accounted_row_bytes(key, parts.iter().map(|part| part.len()).sum());
     // Removes the oldest changes until the new one fits, and then the oldest one of this key if it has too many.
     while w.history.budget.used_bytes + bytes > HISTORY_BYTES_MAX && remove_oldest(w)? {}
@@ -286,7 +352,7 @@ fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, ol
     let earlier_indexes = w.tables.at(KV_HISTORY).get(&w.txn, key)?.unwrap_or_default().to_vec();
     w.put(KV_HISTORY, key, &[&earlier_indexes, &index.get().to_be_bytes()])?;
     w.put(KV_CHANGES, &row, &parts)?;
-    w.history.budget.spend(w.times.cluster_ms, HistoryBudget::cost_in_units(old.len()));
+    w.history.budget.spend(w.times.cluster_ms, units);
     w.history.budget.used_bytes += bytes;
     Ok(())
 }
@@ -358,15 +424,14 @@ fn change_indexes_of_key(tables: &Tables, txn: &RoTxn<'_>, key: &[u8]) -> Result
     Ok(indexes.iter().map(|index| u64::from_be_bytes(*index)).collect())
 }
 
-/// Returns the kind of the change in this row, if the row exists.
-fn change_kind_of_row(w: &Writes<'_>, row: &[u8]) -> Result<Option<ChangeKind>, StateError> {
+fn read_row<'w>(w: &'w Writes<'_>, row: &[u8]) -> Result<Option<read::ChangeRow<'w>>, StateError> {
     let row = w.tables.at(KV_CHANGES).get(&w.txn, row)?.map(read::decode_change_row).transpose();
-    Ok(row.map_err(|e| KV_CHANGES.damaged(e))?.map(|row| row.kind))
+    row.map_err(|e| KV_CHANGES.damaged(e))
 }
 
 fn set_change_kind(w: &mut Writes<'_>, row: &[u8], kind: ChangeKind) -> Result<(), StateError> {
     let Some(old) = w.tables.at(KV_CHANGES).get(&w.txn, row)?.map(<[u8]>::to_vec) else { return Ok(()) };
-    w.put(KV_CHANGES, row, &[&[ROW_VERSION, kind.tag()], &old[2..]])
+    w.put(KV_CHANGES, row, &[&[ROW_VERSION, read::encode_tags(kind, ChangeMark::None)], &old[2..]])
 }
 
 fn row_key(index: u64, key: &[u8]) -> Vec<u8> {

@@ -13,7 +13,7 @@ const TYPICAL_STAMP_BYTES: usize = 64;
 /// The stamp of a value.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteStamp<'a> {
-    /// The log index of the change. It is lower than that of the value if the same author replaced the value within a minute.
+    /// The log index of the change. Before cluster version 8, all writes of a series have the index of the first one.
     pub(super) change_index: u64,
     /// The times at which the value was written.
     pub(super) times: CommandTimes,

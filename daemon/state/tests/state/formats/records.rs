@@ -220,6 +220,24 @@ fn records_of_the_history_load_and_read_as_they_were_written() {
 }
 
 #[test]
+fn marks_of_the_history_load_and_read_as_they_were_written() {
+    let writes =
+        [b"1", b"2", b"3", b"4", b"5"].map(|value| encoded(&Command::Kv(KvWrite::Set { key: b"a", value, flags: 0 })));
+    let keeps = [KeepHistory::BestEffort; 3].into_iter().chain([KeepHistory::Required, KeepHistory::Undo]);
+    let mut commands =
+        vec![Command::Form(FormCluster { cluster_id: ID, version: konsul_state::VERSION_OF_SAFE_DEFAULTS })];
+    for (command, keep_history) in writes.iter().zip(keeps) {
+        let by = Some(Attribution { author: Author::Token(ID), keep_history });
+        commands.push(Command::AclChecked { known: 300, basis: None, by, command });
+    }
+    let written = applied_in_turn(&commands);
+    let loaded = loaded_from("v8-history-records.txt", &written);
+    let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
+    assert_eq!(loaded.kv_history(b"a").unwrap(), written.kv_history(b"a").unwrap());
+    assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
+}
+
+#[test]
 fn records_of_links_load_and_read_as_they_were_written() {
     let form = Command::Form(FormCluster { cluster_id: ID, version: VERSION_OF_LINKS });
     let written = applied_in_turn(&[form, token_create(JoinRole::Datacenter), write_link()]);
