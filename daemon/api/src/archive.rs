@@ -483,10 +483,10 @@ pub struct RestoredInstance {
     pub id: String,
 }
 
-/// A policy, role or token of an archive that the cluster does not have in this form.
+/// A policy, role, token or tenant of an archive that the cluster does not have in this form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclDifference {
-    /// `policy:NAME`, `role:NAME` or `token:ACCESSOR`.
+    /// `policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`.
     pub object: String,
     /// Its description in the archive.
     pub description: String,

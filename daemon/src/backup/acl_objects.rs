@@ -17,7 +17,7 @@ pub enum AclSelectionError {
     #[error("access control is off; begin with `sudo konsulctl acl enable --watch`")]
     AclDisabled,
     #[error(
-        "the archive has no {object}; name policy:NAME, role:NAME or token:ACCESSOR, and a time before its deletion. \
+        "the archive has no {object}; name policy:NAME, role:NAME, token:ACCESSOR or tenant:NAME, and a time before its deletion. \
          Expired tokens and those of logins are not restored"
     )]
     NotInArchive { object: String },

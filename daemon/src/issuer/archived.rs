@@ -1,4 +1,5 @@
-//! Restores tenants from an archive if this cluster never had them: all hosts were lost, and verifiers still trust these issuers.
+//! Restores tenants from an archive: those that this cluster never had, because all hosts were lost and verifiers still trust these issuers,
+//! and deleted ones that an operator names.
 //!
 //! Nodes that have the sealing key of that time keep the old signing keys. Otherwise new keys are made, and tokens that the old keys signed
 //! are still accepted.
@@ -17,11 +18,37 @@ fn read_archived_tenants(view: &View) -> Result<Tenants, StateError> {
 }
 
 impl Issuer {
-    /// Returns the tenants of an archive that this cluster does not know. A tenant that was deleted here stays deleted.
+    /// Returns the tenants of an archive that this cluster does not know. That excludes deleted ones, which may have been stolen.
     pub fn missing_tenants(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
         let archived = read_archived_tenants(&archive.view()?)?;
         let known = self.inner.tenant_store.tenants()?;
         Ok(archived.list.into_iter().filter(|tenant| known.with_tenant(tenant.clone()).is_ok()).collect())
+    }
+
+    /// Returns the tenants of an archive that were deleted in this cluster.
+    pub fn deleted_tenants(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
+        let archived = read_archived_tenants(&archive.view()?)?;
+        let known = self.inner.tenant_store.tenants()?;
+        Ok(archived.list.into_iter().filter(|tenant| known.deleted_names.contains(&tenant.name)).collect())
+    }
+
+    /// Returns the tenants of an archive with these names, without those that exist. Fails unless all of them can be restored.
+    pub async fn select_tenants(&self, archive: &Store, names: &[&str]) -> Result<Vec<Tenant>, IssuerError> {
+        let archived = read_archived_tenants(&archive.view()?)?;
+        let view = self.inner.tenant_store.consistent_view().await?;
+        let mut planned = Tenants::clone(&*self.inner.tenant_store.tenants_in(&view)?);
+        let mut selected = Vec::new();
+        for name in names {
+            let Some(tenant) = archived.find_by_name(name) else {
+                let text = format!("the archive has no tenant:{name}; name a time before its deletion");
+                return Err(IssuerError::Conflict(text));
+            };
+            if planned.find_by_name(name).is_none() {
+                planned = planned.with_restored_tenant(tenant.clone()).map_err(IssuerError::Conflict)?;
+                selected.push(tenant.clone());
+            }
+        }
+        Ok(selected)
     }
 
     /// Returns whether this cluster can have tenants, which means that it can seal private keys.
@@ -49,7 +76,7 @@ impl Issuer {
             }
             self.inner
                 .tenant_store
-                .change_tenants(|tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict))
+                .change_tenants(|tenants| tenants.with_restored_tenant(tenant.clone()).map_err(IssuerError::Conflict))
                 .await?;
             tracing::info!(
                 tenant = name,

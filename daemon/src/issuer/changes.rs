@@ -68,7 +68,7 @@ impl Issuer {
         self.inner.tenant_store.change_tenants(set_lifetime).await
     }
 
-    /// Deletes a tenant with its keys and clients. Its name cannot be used again.
+    /// Deletes a tenant with its keys and clients. Only a restore brings its name back.
     pub async fn delete_tenant(&self, name: &str) -> Result<(), IssuerError> {
         let remove_tenant = |tenants: &Tenants| {
             tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;

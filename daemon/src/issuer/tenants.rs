@@ -33,7 +33,7 @@ pub struct Tenant {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tenants {
     pub list: Vec<Tenant>,
-    /// Names of deleted tenants. They are not used again, because a verifier may still trust them.
+    /// Names of deleted tenants. No new tenant gets one of them, because a verifier may still trust it.
     pub(super) deleted_names: Vec<String>,
 }
 
@@ -147,7 +147,8 @@ impl Tenants {
         }
         if self.deleted_names.contains(name) {
             return Err(format!(
-                "a deleted tenant was called {name:?}, and verifiers may still trust this name; choose another one"
+                "a deleted tenant was called {name:?}, and verifiers may still trust this name; choose another one, \
+                 or restore that tenant with `konsulctl snapshot restore WHERE --at TIME --only tenant:{name}`"
             ));
         }
         if let Some(other) = self.list.iter().find(|other| other.issuer_url == *issuer_url) {
@@ -167,6 +168,13 @@ impl Tenants {
         all.list.push(tenant);
         all.list.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
+    }
+
+    /// Adds a tenant of an archive, even if it was deleted here.
+    pub(super) fn with_restored_tenant(&self, tenant: Tenant) -> Result<Tenants, String> {
+        let mut all = self.clone();
+        all.deleted_names.retain(|name| *name != tenant.name);
+        all.with_tenant(tenant)
     }
 
     pub(super) fn with_lifetime(&self, name: &str, lifetime: Duration) -> Result<Tenants, String> {

@@ -316,6 +316,33 @@ fn the_next_key_signs_after_a_month_and_the_old_one_is_removed_a_day_later() {
     });
 }
 
+#[test]
+fn a_deleted_tenant_returns_only_if_a_restore_names_it() {
+    let cluster = cluster(1, 0, "");
+    let node = &cluster.nodes[0];
+    let secret = create_tenant(node);
+    let before = documents(node).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("archive");
+    std::fs::write(&file, node.client().get("/v1/cluster/archive").unwrap().body).unwrap();
+    let restore = format!("snapshot restore {} --yes", file.display());
+    konsulctl::run_ok(node, "tenant delete acme");
+
+    let summary = konsulctl::run_ok(node, &restore);
+    assert!(summary.contains("--only tenant:acme"), "{summary}");
+    konsulctl::run_ok(node, &format!("{restore} --only tenant:acme --dry-run"));
+    let refusal = konsulctl::run_failing(node, &format!("{restore} --only tenant:acme --only tenant:other"));
+    assert!(refusal.contains("the archive has no tenant:other"), "{refusal}");
+    assert!(konsulctl::run_failing(node, "tenant show acme").contains("does not exist"));
+
+    konsulctl::run_ok(node, "kv put later 1");
+    konsulctl::run_ok(node, &format!("{restore} --only tenant:acme"));
+    assert_eq!(documents(node).unwrap(), before, "nothing changes for verifiers");
+    assert!(key_ids(node).contains(&jwt_part(&token(node, &secret), 0)["kid"].as_str().unwrap().to_owned()));
+    assert_eq!(konsulctl::run_ok(node, "kv get later"), "1");
+    assert!(konsulctl::run_ok(node, &format!("{restore} --only tenant:acme")).contains("nothing was changed"));
+}
+
 /// Searches bytes for a factor of a published key's modulus, with which anyone could sign. First checks that the search finds a known
 /// factor.
 const FACTOR_SEARCH_SCRIPT: &str = "

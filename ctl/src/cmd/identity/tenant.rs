@@ -76,8 +76,8 @@ pub(crate) enum TenantCommand {
     },
     /// Delete a tenant with its keys and clients
     #[command(
-        after_help = "Its tokens are no longer accepted. Its name cannot be used again, because verifiers may still \
-                      trust it.\n\n\
+        after_help = "Its tokens are no longer accepted. No new tenant can have its name, because verifiers may still \
+                      trust it. `konsulctl snapshot restore WHERE --at TIME --only tenant:TENANT` brings it back.\n\n\
                       Examples:\n  konsulctl tenant delete acme"
     )]
     Delete {

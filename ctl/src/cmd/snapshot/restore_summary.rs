@@ -16,7 +16,7 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
     let mut lines = vec![
         describe_newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
-        "Added if missing: services, checks, prepared queries and tenants".to_owned(),
+        "Added if missing: services, checks, prepared queries, and tenants that were not deleted here".to_owned(),
         format!(
             "Kept as they are now: {acl}existing registrations, servers, agents, certificates, join tokens and the audit log"
         ),

@@ -125,7 +125,7 @@ fn name<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
     std::str::from_utf8(request.path_suffix).map_err(|_| ApiError::bad_request("a name consists of letters and digits"))
 }
 
-fn api_error(error: IssuerError) -> ApiError {
+pub(super) fn api_error(error: IssuerError) -> ApiError {
     match error {
         IssuerError::InvalidRequest(text) => ApiError::bad_request(text),
         IssuerError::NotFound(text) => ApiError::not_found(text),

@@ -24,17 +24,19 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
+use crate::http::routes::identity;
 use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
 use crate::http::routes::snapshot::restore_steps::{
     CompletedRestore, PreparedRestore, RestoredCounts, restore_signals, run_audited,
 };
 use crate::http::routes::snapshot::work_file::io_error_mapper;
+use crate::issuer::Tenant;
 use crate::metrics;
 use crate::raft::{Consistency, NotCommitted, ProposeError};
 use crate::telemetry::chain;
 use konsul_api::archive::{
-    AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings, BackupStatus,
-    DestinationObservation, RestorablePeriod, RestoreCoverage, RestoreResponse,
+    AclDifference, AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings,
+    BackupStatus, DestinationObservation, RestorablePeriod, RestoreCoverage, RestoreResponse,
 };
 use konsul_state::{Index, StateError, View};
 use std::fs::File;
@@ -55,7 +57,7 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api_write(
         Method::Put,
         "/v1/cluster/archive/acl",
-        "Restore single policies, roles and tokens",
+        "Restore single policies, roles, tokens and tenants",
     )
     .permission(RequiredPermission::Management)
     .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
@@ -84,12 +86,16 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::OnMember(|context, request, body| Box::pin(record_backup_result(context, request, body)))),
 ];
 
+/// Precedes the name of a tenant in the parameter `only`.
+const TENANT_PREFIX: &str = "tenant:";
+
 const DRY_RUN: Param = Param::flag("dry-run", "Verify everything, report what would change, and change nothing.");
 const ALLOW_CLUSTER_CHANGE: Param =
     Param::flag("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
 const ALLOW_DATACENTER_CHANGE: Param =
     Param::flag("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
-const ONLY_ACL_OBJECTS: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACCESSOR`; may be repeated.");
+const ONLY_ACL_OBJECTS: Param =
+    Param::new("only", "`policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`; may be repeated.");
 
 impl Object<'_> for BackupReport {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
@@ -270,23 +276,55 @@ async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Up
     let dry_run = request.query.has("dry-run");
     let names: Vec<String> = request.query.all_texts("only").collect();
     let trial = trial_restore(context, request, body).await?;
+    let tenant_names: Vec<&str> = names.iter().filter_map(|name| name.strip_prefix(TENANT_PREFIX)).collect();
+    let acl_names: Vec<String> = names.iter().filter(|name| !name.starts_with(TENANT_PREFIX)).cloned().collect();
+    let issuer = &context.cluster.issuer;
+    let tenants = issuer.select_tenants(trial.restored.store(), &tenant_names).await.map_err(identity::api_error)?;
+    if !tenants.is_empty() && !issuer.can_have_tenants() {
+        let text = "this cluster cannot encrypt the keys of tenants; run `konsulctl cluster generate-token` first";
+        return Err(ApiError::conflict(text.to_owned()));
+    }
     let selection = {
         let here = context.view(Consistency::Leader).await?;
         let archive = trial.restored.store().view()?;
-        AclSelection::select_by_names(&archive, &here, &names, context.host.clock.wall().as_millis())?
+        AclSelection::select_by_names(&archive, &here, &acl_names, context.host.clock.wall().as_millis())?
     };
-    let restored = selection.differences.clone();
+    let restored: Vec<_> = selection.differences.iter().cloned().chain(tenants.iter().map(deleted_tenant)).collect();
     if !dry_run && !restored.is_empty() {
         if !matches!(request.client, Client::AdminSocket(_)) {
             return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
         }
         let what = format!("restored {} from archive {}", names.join(", "), trial.archive_info.id);
         let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
-        let written = selection.restore(&context.cluster.consensus).await;
+        let written = write_selection(context, &trial, selection, &tenants).await;
         attempt.record_result(&written);
         written?;
     }
     Ok(request.respond_json(&AclRestoreResponse { dry_run, restored }))
+}
+
+async fn write_selection(
+    context: &MemberContext,
+    trial: &TrialRestore,
+    selection: AclSelection,
+    tenants: &[Tenant],
+) -> Result<(), ApiError> {
+    selection.restore(&context.cluster.consensus).await?;
+    if !tenants.is_empty() {
+        context.ensure_ca().await?;
+        let archive = (trial.restored.store(), trial.cluster_id);
+        context.cluster.issuer.restore_tenants(tenants, archive).await.map_err(identity::api_error)?;
+    }
+    Ok(())
+}
+
+/// Describes a tenant that the cluster lacks, by the name that selects it.
+fn deleted_tenant(tenant: &Tenant) -> AclDifference {
+    AclDifference {
+        object: format!("{TENANT_PREFIX}{}", tenant.name),
+        description: tenant.issuer_url.clone(),
+        missing: true,
+    }
 }
 
 impl From<AclSelectionError> for ApiError {
@@ -488,12 +526,13 @@ async fn plan_restore(
     let now_ms = context.host.clock.wall().as_millis();
     let is_of_other_cluster = *cluster_id != own_cluster_id;
     let acl_plan = AclRestorePlan::decide(&archived, &current, is_of_other_cluster, now_ms)?;
-    let acl_not_restored = match acl_plan {
+    let mut acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
         | AclRestorePlan::AlreadyRestored { .. }
         | AclRestorePlan::SkipArchivedTokens { .. } => backup::acl_differences(&archived, &current, now_ms)?,
     };
+    acl_not_restored.extend(issuer.deleted_tenants(restored.store())?.iter().map(deleted_tenant));
     let (access_control, tokens, tokens_left_out) = match acl_plan {
         AclRestorePlan::NothingToRestore => (None, 0, 0),
         AclRestorePlan::AlreadyRestored { tokens } => (None, tokens, 0),
