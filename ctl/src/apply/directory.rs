@@ -356,14 +356,9 @@ fn parse_ndjson_line(line: &str) -> anyhow::Result<(Vec<u8>, KvValue)> {
     let invalid =
         |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
     let entry: ExportedEntry<'_> = serde_json::from_str(line).map_err(invalid)?;
-    if entry.value.is_none() {
-        // `null` is an empty value, but a misspelt field must not empty the key.
-        let fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
-        ensure!(fields.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
-    }
     let key = entry.name()?.into_owned();
     ensure!(!key.is_empty(), "the key is empty");
-    Ok((key, KvValue { bytes: entry.decode_value().context("the value is not base64")?, flags: entry.flags }))
+    Ok((key, KvValue { bytes: entry.decode_value()?, flags: entry.flags }))
 }
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark

@@ -3,8 +3,11 @@
 //! This module does not know where the bytes come from.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::borrow::Cow;
+
+/// The largest value that a server can be set to accept is 64 MiB, which takes 86 MiB in base64.
+const ENTRY_BYTES_MAX: usize = 90 << 20;
 
 /// One entry of a file. The fields have the names of `consul kv export`. `GET /v1/kv/?recurse` has the same names, capitalized.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,8 +18,8 @@ pub(crate) struct ExportedEntry<'a> {
     /// The key in base64, if it is not text.
     #[serde(alias = "KeyBase64", borrow, default, skip_serializing_if = "Option::is_none")]
     key_base64: Option<Cow<'a, str>>,
-    /// The value in base64. Absent or null when empty.
-    #[serde(alias = "Value", alias = "VALUE", borrow, default)]
+    /// The value in base64. `None`: the member is missing.
+    #[serde(alias = "Value", alias = "VALUE", default, deserialize_with = "null_as_empty")]
     pub(crate) value: Option<Cow<'a, str>>,
     #[serde(alias = "Flags", alias = "FLAGS", default)]
     pub(crate) flags: u64,
@@ -36,6 +39,21 @@ pub(crate) enum EntryKeyError {
     UnsupportedOperation(String),
 }
 
+/// The reason why an entry has no usable value.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EntryValueError {
+    /// A misspelled member must not empty the key.
+    #[error("the member value is missing; for an empty value, write \"value\":\"\"")]
+    Missing,
+    #[error("the value is not base64")]
+    InvalidBase64(#[source] base64::DecodeError),
+}
+
+/// Reads a value. Consul's API has `null` for an empty one.
+fn null_as_empty<'de, 'a, D: Deserializer<'de>>(from: D) -> Result<Option<Cow<'a, str>>, D::Error> {
+    Ok(Some(Cow::Owned(Option::<String>::deserialize(from)?.unwrap_or_default())))
+}
+
 impl<'a> ExportedEntry<'a> {
     /// Creates the entry of a key. `value` is in base64.
     pub(crate) fn new(key: &'a [u8], value: &'a str, flags: u64) -> Self {
@@ -44,10 +62,13 @@ impl<'a> ExportedEntry<'a> {
         Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags, op: None }
     }
 
-    pub(crate) fn decode_value(&self) -> Result<Vec<u8>, base64::DecodeError> {
-        let text = self.value.as_deref().unwrap_or_default();
+    pub(crate) fn decode_value(&self) -> Result<Vec<u8>, EntryValueError> {
+        let text = self.value.as_deref().ok_or(EntryValueError::Missing)?;
         // base64(1) breaks long lines.
-        STANDARD.decode(text).or_else(|_| STANDARD.decode(text.replace(['\r', '\n'], "")))
+        STANDARD
+            .decode(text)
+            .or_else(|_| STANDARD.decode(text.replace(['\r', '\n'], "")))
+            .map_err(EntryValueError::InvalidBase64)
     }
 
     /// Returns the exact bytes of the key.
@@ -86,6 +107,8 @@ pub(crate) enum JsonSequenceError {
         #[source]
         source: serde_json::Error,
     },
+    #[error("entry {entry} has more than {} MiB, which no server accepts", ENTRY_BYTES_MAX >> 20)]
+    TooLong { entry: u64 },
     #[error("the data ends in the middle of entry {entry}")]
     Truncated { entry: u64 },
     #[error("the array is not closed: the data is incomplete after {entry} entries")]
@@ -111,6 +134,8 @@ pub(crate) struct JsonObjectReader {
     offset: usize,
     /// The number of bytes after it when they were parsed last.
     bytes_at_last_parse: usize,
+    /// Whether a closing brace has arrived since the last attempt that lacked bytes.
+    may_be_complete: bool,
     framing: Framing,
     /// Number of objects found.
     count: u64,
@@ -126,19 +151,24 @@ impl JsonObjectReader {
         self.buffer.drain(..self.offset);
         self.offset = 0;
         self.buffer.extend_from_slice(bytes);
+        self.may_be_complete |= bytes.contains(&b'}');
     }
 
     /// Returns the next object, or `None` if more bytes are needed.
     pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, JsonSequenceError> {
         self.skip_separators()?;
         // A large value arrives in many pieces, and parsing it again after each of them would take long. So the next attempt waits until
-        // the bytes have doubled, or contain a closing brace.
+        // the bytes have doubled, or a closing brace has arrived.
         let left = self.buffer.len() - self.offset;
-        if left < 2 * self.bytes_at_last_parse && !self.buffer[self.offset..].contains(&b'}') {
+        let entry = self.count + 1;
+        if left > ENTRY_BYTES_MAX {
+            return Err(JsonSequenceError::TooLong { entry });
+        }
+        if left < 2 * self.bytes_at_last_parse && !self.may_be_complete {
             return Ok(None);
         }
         self.bytes_at_last_parse = left;
-        let entry = self.count + 1;
+        self.may_be_complete = false;
         let mut rest = serde_json::Deserializer::from_slice(&self.buffer[self.offset..]).into_iter();
         match rest.next() {
             None => Ok(None),
@@ -188,7 +218,7 @@ impl JsonObjectReader {
 
 #[cfg(test)]
 mod tests {
-    use super::{ExportedEntry, JsonObjectReader, JsonSequenceError};
+    use super::{ENTRY_BYTES_MAX, ExportedEntry, JsonObjectReader, JsonSequenceError};
 
     fn parse_in_chunks(text: &str, step: usize) -> Result<Vec<String>, JsonSequenceError> {
         let mut objects = JsonObjectReader::default();
@@ -237,6 +267,15 @@ mod tests {
             parse_in_chunks(r#"{"a":1} {"b": nonsense without end"#, 3),
             Err(JsonSequenceError::InvalidEntry { entry: 2, .. })
         ));
+    }
+
+    #[test]
+    fn an_entry_without_an_end_is_refused_at_a_limit() {
+        let mut objects = JsonObjectReader::default();
+        objects.push(br#"{"key":"a","value":""#);
+        assert!(matches!(objects.next::<ExportedEntry<'_>>(), Ok(None)));
+        objects.push(&vec![b'A'; ENTRY_BYTES_MAX]);
+        assert!(matches!(objects.next::<ExportedEntry<'_>>(), Err(JsonSequenceError::TooLong { entry: 1 })));
     }
 
     #[test]

@@ -182,14 +182,14 @@ fn kv_put_without_a_value_is_refused_at_a_terminal_and_prints_a_note_in_a_script
 #[test]
 fn irreversible_deletions_need_a_confirmation_and_cause_a_note_in_a_script() {
     let (server, dir) = set_up();
-    server.put("large", b"blue");
-    let value = || server.with(|s| s.entries.get("large").map(|entry| entry.value.clone()));
-    for line in ["kv delete large", "kv delete --recurse large", "kv put large green"] {
+    server.put("large/a", b"blue");
+    let value = || server.with(|s| s.entries.get("large/a").map(|entry| entry.value.clone()));
+    for line in ["kv delete large/a", "kv delete --recurse large/", "kv put large/a green"] {
         let (code, text) = at_terminal(&server, dir.path(), line);
         assert!(text.contains("this cannot be undone: there are too many values"), "{line}: {text}");
         assert_eq!((code, value()), (Some(1), Some(b"blue".to_vec())), "{line}: {text}");
     }
-    let output = run(&server, dir.path(), &["kv", "delete", "--recurse", "large"]);
+    let output = run(&server, dir.path(), &["kv", "delete", "--recurse", "large/"]);
     assert_code(&output, 0);
     assert!(stderr(&output).contains("this cannot be undone: there are too many values"), "{}", stderr(&output));
     assert_eq!(value(), None);
@@ -231,7 +231,7 @@ fn keys_and_values_are_escaped_for_terminals_and_exact_for_scripts() {
         let (_, text) = at_terminal(&server, dir.path(), line);
         assert!(text.contains("\\x1b") && !text.contains('\u{1b}'), "{line}: {text:?}");
     }
-    let (_, table) = at_terminal(&server, dir.path(), "kv get --recurse a");
+    let (_, table) = at_terminal(&server, dir.path(), "kv get --recurse");
     assert!(!table.contains('\u{1b}'), "{table:?}");
     // The server's error repeats the text that it does not understand.
     let refused = run_with(&server, dir.path(), &["batch", "-"], br#"{"ops":[{"op":"\u001b[31m"}]}"#);

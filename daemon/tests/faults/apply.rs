@@ -40,7 +40,7 @@ fn apply_copies_all_keys_of_one_cluster_to_another_through_a_directory() {
     }
     let body = json!({ "atomic": true, "ops": ops }).to_string();
     assert_eq!(send_as(&from.nodes[0], "", "PUT /v1/batch", &body).status, 200);
-    run_expecting(&from.nodes[0], &format!("apply --init app {place}"), 0);
+    run_expecting(&from.nodes[0], &format!("apply --init app/ {place}"), 0);
     assert_eq!(run_expecting(&from.nodes[0], &format!("diff {place}"), 0), "no difference in app/\n");
     let original = konsulctl::run_ok(&from.nodes[0], "kv export");
     drop(from);
@@ -204,9 +204,9 @@ fn after_apply_init_prune_covers_the_whole_prefix_except_ignored_keys_and_locks(
     for key in ["web/db/host", "web/db/port", "web/db/password", "web/old/flag", "web/job/.lock", "shop/a"] {
         assert_eq!(send_as(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
     }
-    let mistyped = konsulctl::run_failing(node, &format!("apply --init config/web --ignore */pasword {place}"));
+    let mistyped = konsulctl::run_failing(node, &format!("apply --init config/web/ --ignore */pasword {place}"));
     assert!(mistyped.contains("matches no key") && !dir.path().join("kv").exists(), "{mistyped}");
-    let init = run_expecting(node, &format!("apply --init config/web --ignore */password {place}"), 0);
+    let init = run_expecting(node, &format!("apply --init config/web/ --ignore */password {place}"), 0);
     assert!(init.starts_with("3 keys written"), "{init}");
     write(dir.path(), "kv/config/README.md", "The keys of web.\n");
     write(dir.path(), "kv/config/web/db/password", "CHANGEME\n");

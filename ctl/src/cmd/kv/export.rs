@@ -10,7 +10,10 @@ use crate::{
     exit::Exit,
     file::{AtomicFile, Destination, Stream},
     import::transfer::may_filter_lists_silently,
-    keys::entries::{ExportedEntry, JsonObjectReader},
+    keys::{
+        entries::{ExportedEntry, JsonObjectReader},
+        prefix::check_prefix,
+    },
     output::{Output, count_with_noun},
 };
 use anyhow::{Context as _, bail};
@@ -31,7 +34,7 @@ const FLUSH_BYTES: usize = 64 * 1024;
                   konsulctl kv export app/ --format consul | consul kv import -"
 )]
 pub(crate) struct ExportArgs {
-    /// Only keys that start with it
+    /// Only keys under this prefix, which ends with a slash
     #[arg(default_value = "", hide_default_value = true, value_parser = Key::parser())]
     prefix: Key,
     /// Write to this file instead of stdout; it appears when it is complete, and only its owner can read it
@@ -94,6 +97,7 @@ fn encode_for_consul(entry: &ExportedEntry<'_>) -> anyhow::Result<String> {
 }
 
 pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Result<Exit> {
+    check_prefix(&export.prefix)?;
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
     let path = export.consistency.add_to(Path::kv(&export.prefix)).with_flag("recurse", true);
     let mut objects = JsonObjectReader::default();

@@ -13,7 +13,7 @@ use crate::{
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, precondition_error, usage_error},
-    keys::{display, entries::ExportedEntry, writes},
+    keys::{display, entries::ExportedEntry, prefix::check_prefix, writes},
     output, precondition,
 };
 use anyhow::bail;
@@ -82,7 +82,7 @@ pub(crate) struct GetArgs {
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     past_state: PastStateArgs,
-    /// Only keys with this prefix
+    /// Only keys under this prefix, which ends with a slash
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
     /// The later time
@@ -263,6 +263,7 @@ struct ChangedKey {
 
 /// Prints the keys that differ between two points in time, and suggests a command for exactly the earlier state.
 pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
+    check_prefix(&args.prefix)?;
     let PastKeys { keys: before, exact_command, .. } =
         args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?;
     let later = TimeOrIndexArgs { at: Some(args.and), at_index: None };
@@ -275,14 +276,7 @@ pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<E
     });
     let mut changes: Vec<(&Vec<u8>, &str)> = deleted.chain(created_or_changed).collect();
     changes.sort_unstable();
-    // `get` takes a prefix that does not end with a slash for one key.
-    let get_selects_same_keys =
-        args.prefix.is_empty() || args.prefix.ends_with('/') || before.keys().eq([args.prefix.as_bytes()]);
-    if get_selects_same_keys {
-        exact_command.diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
-    } else {
-        exact_command.suggest("To compare exactly this earlier state again", context);
-    }
+    exact_command.diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
     let changes: Vec<ChangedKey> =
         changes.into_iter().map(|(key, change)| ChangedKey { key: display_key(key), change }).collect();
     let row = |change: &ChangedKey| output::row(&[&change.change, &change.key]);

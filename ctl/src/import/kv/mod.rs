@@ -137,8 +137,8 @@ impl<R: Read> EntryReader<R> {
 }
 
 fn write_from_entry(entry: &ExportedEntry<'_>, renaming: &Renaming) -> anyhow::Result<KeyWrite> {
-    let value = entry.decode_value().context("the value is not base64")?;
     let key = renaming.apply(&entry.name()?)?;
+    let value = entry.decode_value()?;
     Ok(KeyWrite { key, value_and_flags: Some((value, entry.flags)), index: None })
 }
 
