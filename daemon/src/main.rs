@@ -1,7 +1,9 @@
 //! konsuld runs one node from its start to its end.
 
 use konsuld::config::{Args, LoadedConfig, RequestedOutput};
-use konsuld::node::{AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, check_files, offline};
+use konsuld::node::{
+    AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, check_files, ensure_own_data_dir, offline,
+};
 use konsuld::open_files;
 use konsuld::shutdown::{self, ReloadSignals};
 use konsuld::storage;
@@ -21,8 +23,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The node could not start, or a part of it failed. systemd restarts it.
 const EXIT_FAILED: u8 = 1;
-/// The configuration is invalid, another program uses a configured port, or the host has unsupported memory pages. A restart would not
-/// help.
+/// The configuration is invalid, the data directory belongs to another user, another program uses a configured port, or the host has
+/// unsupported memory pages. A restart would not help.
 const EXIT_BAD_CONFIG: u8 = 2;
 /// The node or host was removed from its cluster, the cluster was recovered without it, or another process has its identity. A restart
 /// would not help.
@@ -57,6 +59,9 @@ fn main() -> ExitCode {
         Ok(loaded) => loaded,
         Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };
+    if let Err(error) = ensure_own_data_dir(&loaded.config().storage.data_dir) {
+        return report_failure(&error, EXIT_BAD_CONFIG);
+    }
     // Installed after the configuration was read. Until then the first signal ends the process, even while it waits for a
     // configuration from a pipe.
     let stop = match shutdown::cancel_on_stop_signal() {

@@ -65,8 +65,8 @@ predicts() {
 }
 
 @test "the check has the directories and the limits of the next start, and finds programs that cannot be executed" {
-  predicts 'no*cannot write to /srv*' Environment=KONSUL_STORAGE_STATE_DIR=/srv/state
-  predicts 'yes*' Environment=KONSUL_STORAGE_STATE_DIR=/var/cache/konsul/state CacheDirectory=konsul
+  predicts 'no*cannot write to /srv*' Environment=KONSUL_STORAGE_DATA_DIR=/srv/data
+  predicts 'yes*' Environment=KONSUL_STORAGE_DATA_DIR=/var/cache/konsul/data CacheDirectory=konsul
   predicts 'no*LimitAS*' LimitAS=4G
   predicts 'no*not executable*' ExecStartPre=+/absent
   predicts 'no*not executable*' ExecStartPost=/bin/true
@@ -79,15 +79,10 @@ configure() {
   on "$1" systemctl daemon-reload
 }
 
-@test "a state directory on a tmpfs is created at each start, and a new address needs no privileges of the service" {
-  local n dir
+@test "a new address needs no privileges of the service" {
+  local n
   for n in $HOSTS; do
     edit_unit "$n"
-    for dir in /run/konsul/state /run/konsuld/state /run/new/state; do
-      configure "$n" "storage.state_dir = '$dir'"
-      on "$n" konsulctl cluster can-restart
-      on "$n" sh -ec "systemctl restart konsul; systemctl stop konsul; rm -rf $dir; systemctl start konsul; test -d $dir"
-    done
     configure "$n" "dns.listen = ['127.0.0.1:53']"
     on "$n" sh -ec "konsulctl cluster can-restart; systemctl restart konsul; konsulctl cluster can-restart"
     configure "$n" "http.listen = ['0.0.0.0:8500']"

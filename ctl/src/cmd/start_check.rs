@@ -41,8 +41,6 @@ const OMITTED_SETTINGS: &str = "ExecReload ExecStop ExecStopPost Sockets PIDFile
     SuccessExitStatus FailureAction StartLimitAction";
 /// These commands could disturb the running node, so the copy only tests whether they can be executed.
 const OTHER_COMMANDS: [&str; 3] = ["ExecCondition", "ExecStartPre", "ExecStartPost"];
-/// Except this one of the package, which does nothing to a directory that exists.
-const STATE_DIR_COMMAND: &str = "/usr/libexec/konsul/create-state-dir";
 const TEST_PROGRAM: &str = "/usr/bin/test";
 /// The settings for the writable directories that systemd provides, with their parents.
 const DIRECTORY_SETTINGS: [(&str, &str); 4] = [
@@ -272,9 +270,7 @@ fn lines_for_copy(text: &str) -> Vec<String> {
             continue;
         };
         let key = key.trim();
-        if value.contains(STATE_DIR_COMMAND) {
-            kept.push(line.to_owned());
-        } else if OTHER_COMMANDS.contains(&key) {
+        if OTHER_COMMANDS.contains(&key) {
             kept.extend(test_of_program(value));
         } else if is_copied_setting(section, key) {
             kept.push(line.to_owned());

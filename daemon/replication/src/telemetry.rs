@@ -118,8 +118,7 @@ impl LogFilter {
         let for_this_crate = directives()
             .filter(|directive| directive.starts_with("konsuld"))
             .map(|directive| directive.replacen("konsuld", env!("CARGO_CRATE_NAME"), 1));
-        let for_moved_modules = directives().flat_map(moved_module_directives);
-        let derived: String = for_this_crate.chain(for_moved_modules).map(|directive| directive + ",").collect();
+        let derived: String = for_this_crate.map(|directive| directive + ",").collect();
         let text = derived + &self.text;
         let targets: Targets = text.parse().expect("was parsed when the filter was made");
         let everything_at_info = directives().any(|directive| directive == "info");
@@ -128,19 +127,6 @@ impl LogFilter {
         }
         targets
     }
-}
-
-/// Returns a directive for each module to which a part has moved since 0.3.0, so that existing filters select the same lines.
-fn moved_module_directives(directive: &str) -> impl Iterator<Item = String> {
-    const MOVED_MODULES: [(&str, &str); 6] = [
-        ("konsuld::agent", "konsuld::checks"),
-        ("konsuld::cluster::identity::authority", "konsuld::cluster::identity::cluster_ca"),
-        ("konsuld::http::", "konsuld::http::proxy::"),
-        ("konsuld::http::", "konsuld::http::routes::"),
-        ("konsuld::node::authority", "konsuld::node::ca_setup"),
-        ("konsuld::node::opening", "konsuld::node::client_gate"),
-    ];
-    MOVED_MODULES.iter().filter_map(move |(old, new)| Some(format!("{new}{}", directive.strip_prefix(old)?)))
 }
 
 impl fmt::Display for LogFilter {
@@ -332,16 +318,6 @@ mod tests {
         let own = "info,konsul_replication::telemetry=debug,konsuld::telemetry=warn";
         assert_eq!(capture_log(LogFormat::Json, false, own).lines().count(), 2);
         assert_eq!(capture_log(LogFormat::Json, false, "off").lines().count(), 0);
-    }
-
-    #[test]
-    fn a_moved_module_is_selected_by_its_former_name() {
-        let filter: LogFilter =
-            "info,konsuld::agent=debug,konsuld::http::kv=debug,konsuld::node::opening=debug".parse().unwrap();
-        let is_selected = |part| filter.targets().would_enable(part, &tracing::Level::DEBUG);
-        assert!(is_selected("konsuld::checks::runner") && is_selected("konsuld::http::routes::kv"));
-        assert!(is_selected("konsuld::node::client_gate"));
-        assert!(!is_selected("konsuld::http::routes::txn"));
     }
 
     #[test]

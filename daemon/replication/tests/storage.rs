@@ -14,7 +14,6 @@ use tempfile::TempDir;
 fn config(dir: &Path) -> StorageConfig {
     StorageConfig {
         data_dir: dir.to_owned(),
-        state_dir: dir.join("state"),
         map_bytes_max: 1 << 30,
         prezero_bytes: 1 << 20,
         tail_bytes_max: 1 << 20,

@@ -1,7 +1,7 @@
 //! The command line of konsuld.
 
 use super::keys;
-use super::settings::{Assignment, Origin, Problem};
+use super::settings::{Assignment, Layer, Origin, Problem};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
@@ -221,22 +221,21 @@ impl Args {
     }
 
     /// Returns the settings that flags give, and the problems with them.
-    pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
-        let mut given = Vec::new();
-        let mut problems = Vec::new();
+    pub(super) fn settings(&self) -> Layer {
+        let mut layer = Layer::default();
         let set_flags = self.set.iter().map(|pair| parse_set_flag(pair));
         for FlagSetting { flag, path, text } in self.settings_from_dedicated_flags().into_iter().chain(set_flags) {
             let origin = Origin::Flag { name: flag };
             let Some(key) = keys::find(&path) else {
-                problems.push(Problem::at(&origin, keys::unknown_key_error(&path)));
+                layer.report_unknown_key(&path, &origin);
                 continue;
             };
             match key.kind.parse_env_or_flag_text(&text) {
-                Ok(raw) => given.push(Assignment { key, raw, origin }),
-                Err(bad) => problems.push(Problem::at(&origin, format!("`{path}` {}", bad.message))),
+                Ok(raw) => layer.assignments.push(Assignment { key, raw, origin }),
+                Err(bad) => layer.problems.push(Problem::at(&origin, format!("`{path}` {}", bad.message))),
             }
         }
-        (given, problems)
+        layer
     }
 
     /// Returns the settings that have a flag of their own.

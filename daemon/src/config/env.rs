@@ -1,9 +1,10 @@
-//! Reads the environment: `KONSUL_<SECTION>_<KEY>` for every key, and the variables of earlier releases.
+//! Reads the environment: `KONSUL_<SECTION>_<KEY>` for every key, and the `KONSUL_RAFT_` names of some keys.
 
 use super::hint::did_you_mean;
 use super::keys::{self, KEYS, Key};
 use super::raw::RawValue;
-use super::settings::{Assignment, Origin, Problem};
+use super::removed;
+use super::settings::{Assignment, Layer, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
 const NON_DAEMON_VARIABLES: [&str; 17] = [
@@ -68,33 +69,25 @@ const LEGACY_VARIABLES: [(&str, LegacyVariableKind); 19] = [
 
 /// The settings that the environment gives.
 pub(super) struct EnvironmentLayer {
-    pub(super) assignments: Vec<Assignment>,
+    pub(super) layer: Layer,
     /// The variable of an earlier release that switches TLS off, if there is one.
     pub(super) legacy_tls_off_origin: Option<Origin>,
     /// The variable of an earlier release that switches TLS on, if there is one.
     pub(super) legacy_tls_on_origin: Option<Origin>,
-    pub(super) problems: Vec<Problem>,
-    /// Ignored variables, with suggestions for the intended ones.
-    pub(super) warnings: Vec<Problem>,
 }
 
 /// Reads the variables that start with `KONSUL_`. Unknown variables are ignored with a warning: other programs use this prefix too,
 /// so they must not stop the node.
 pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> EnvironmentLayer {
-    let mut environment = EnvironmentLayer {
-        assignments: Vec::new(),
-        legacy_tls_off_origin: None,
-        legacy_tls_on_origin: None,
-        problems: Vec::new(),
-        warnings: Vec::new(),
-    };
+    let mut environment =
+        EnvironmentLayer { layer: Layer::default(), legacy_tls_off_origin: None, legacy_tls_on_origin: None };
     let mut ours: Vec<(String, String)> =
         variables.into_iter().filter(|(name, _)| name.starts_with(VARIABLE_PREFIX)).collect();
     ours.sort();
     let (service_addresses, settings): (Vec<_>, Vec<_>) =
         ours.into_iter().partition(|(name, value)| is_container_service_address(name, value));
     if let Some((first, _)) = service_addresses.first() {
-        environment.warnings.push(service_address_warning(first, service_addresses.len()));
+        environment.layer.warnings.push(service_address_warning(first, service_addresses.len()));
     }
     for (name, value) in settings {
         let origin = Origin::EnvVariable { name: name.clone() };
@@ -103,7 +96,8 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
         } else if let Some((_, meaning)) = LEGACY_VARIABLES.iter().find(|(earlier, _)| *earlier == name) {
             environment.set_legacy(meaning, &value, origin);
         } else if !NON_DAEMON_VARIABLES.contains(&name.as_str()) {
-            environment.warnings.push(Problem::at(&origin, unknown_variable_message(&name)));
+            let text = removed::warning_for_variable(&name).unwrap_or_else(|| unknown_variable_message(&name));
+            environment.layer.warnings.push(Problem::at(&origin, text));
         }
     }
     environment
@@ -147,8 +141,8 @@ fn service_address_warning(first: &str, count: usize) -> Problem {
 impl EnvironmentLayer {
     fn set(&mut self, key: &'static Key, text: &str, origin: Origin) {
         match key.kind.parse_env_or_flag_text(text) {
-            Ok(raw) => self.assignments.push(Assignment { key, raw, origin }),
-            Err(bad) => self.problems.push(Problem::at(&origin, format!("`{}` {}", key.path, bad.message))),
+            Ok(raw) => self.layer.assignments.push(Assignment { key, raw, origin }),
+            Err(bad) => self.layer.problems.push(Problem::at(&origin, format!("`{}` {}", key.path, bad.message))),
         }
     }
 
@@ -157,7 +151,7 @@ impl EnvironmentLayer {
             LegacyVariableKind::AliasOfKey(key) => self.set(key, text, origin),
             LegacyVariableKind::TlsVersion => {
                 let plain = text.trim_start_matches(|c: char| c.is_ascii_alphabetic());
-                self.assignments.push(Assignment {
+                self.layer.assignments.push(Assignment {
                     key: &keys::TLS_MIN_VERSION.key,
                     raw: RawValue::Text(plain.into()),
                     origin,
@@ -166,22 +160,22 @@ impl EnvironmentLayer {
             LegacyVariableKind::TlsEnabled => match parse_bool(text) {
                 Some(true) => self.legacy_tls_on_origin = Some(origin),
                 Some(false) => self.legacy_tls_off_origin = Some(origin),
-                None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
+                None => self.layer.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
             LegacyVariableKind::AlwaysOn(reason) => match parse_bool(text) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("this cannot be disabled: {reason}; remove the variable");
-                    self.problems.push(Problem::at(&origin, text));
+                    self.layer.problems.push(Problem::at(&origin, text));
                 }
-                None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
+                None => self.layer.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
             LegacyVariableKind::HashAlgorithm => {
                 if !matches!(text.to_ascii_lowercase().as_str(), "sha256" | "sha-256") {
                     let text = format!(
                         "snapshots are verified with sha256, and \"{text}\" is not supported; remove the variable"
                     );
-                    self.problems.push(Problem::at(&origin, text));
+                    self.layer.problems.push(Problem::at(&origin, text));
                 }
             }
         }

@@ -2,24 +2,25 @@
 
 use super::keys;
 use super::raw::LineLocator;
-use super::settings::{Assignment, Origin, Problem};
+use super::settings::{Assignment, Layer, Origin, Problem};
 use std::borrow::Cow;
 use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// Returns all settings of the file, and all problems that are found without interpreting values.
-pub(super) fn read(path: &Path, text: &str) -> (Vec<Assignment>, Vec<Problem>) {
+pub(super) fn read(path: &Path, text: &str) -> Layer {
     let lines = LineLocator(text);
     let (document, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
-        return (Vec::new(), errors.iter().map(|error| syntax_problem(error, path, &lines)).collect());
+        let problems = errors.iter().map(|error| syntax_problem(error, path, &lines)).collect();
+        return Layer { problems, ..Layer::default() };
     }
-    let mut parser = FileParser { lines, path, assignments: Vec::new(), problems: Vec::new() };
+    let mut parser = FileParser { lines, path, layer: Layer::default() };
     for (name, content) in document.get_ref() {
         parser.parse_section(name, content);
     }
-    (parser.assignments, parser.problems)
+    parser.layer
 }
 
 fn syntax_problem(error: &toml::de::Error, path: &Path, lines: &LineLocator<'_>) -> Problem {
@@ -31,8 +32,7 @@ fn syntax_problem(error: &toml::de::Error, path: &Path, lines: &LineLocator<'_>)
 struct FileParser<'t> {
     lines: LineLocator<'t>,
     path: &'t Path,
-    assignments: Vec<Assignment>,
-    problems: Vec<Problem>,
+    layer: Layer,
 }
 
 impl FileParser<'_> {
@@ -54,17 +54,19 @@ impl FileParser<'_> {
             }
             _value if is_known => {
                 let text = format!("`{name}` is a section: write [{name}] and its keys below");
-                self.problems.push(Problem::at(&origin, text));
+                self.layer.problems.push(Problem::at(&origin, text));
             }
-            _value => self.problems.push(Problem::at(&origin, keys::unknown_key_error(name))),
+            _value => self.layer.problems.push(Problem::at(&origin, keys::unknown_key_error(name))),
         }
     }
 
     fn parse_key(&mut self, path: &str, offset: usize, value: &Spanned<DeValue<'_>>) {
         let origin = self.origin_at(offset);
         match keys::find(path) {
-            Some(key) => self.assignments.push(Assignment { key, raw: self.lines.locate_value(value).raw, origin }),
-            None => self.problems.push(Problem::at(&origin, keys::unknown_key_error(path))),
+            Some(key) => {
+                self.layer.assignments.push(Assignment { key, raw: self.lines.locate_value(value).raw, origin })
+            }
+            None => self.layer.report_unknown_key(path, &origin),
         }
     }
 }

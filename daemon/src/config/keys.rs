@@ -59,8 +59,13 @@ impl Key {
 
     /// Returns the environment variable `KONSUL_<SECTION>_<KEY>`.
     pub(crate) fn env_variable(&self) -> String {
-        format!("KONSUL_{}", self.path.replace('.', "_").to_ascii_uppercase())
+        env_variable(self.path)
     }
+}
+
+/// Returns the environment variable for the key with this path.
+pub(super) fn env_variable(path: &str) -> String {
+    format!("KONSUL_{}", path.replace('.', "_").to_ascii_uppercase())
 }
 
 /// Sections in the order of the default configuration, each with a description.
@@ -156,17 +161,12 @@ keys! {
           "id is never reused: a node that lost its data gets another one."]),
 
     STORAGE_DATA_DIR: PathBuf = key("storage.data_dir", Kind::Path, "\"/var/lib/konsul\"",
-        &["Directory of the log, the snapshots and the identity of the node. It must survive a power failure."]),
-    STORAGE_STATE_DIR: Option<PathBuf> = key("storage.state_dir", Kind::Path, "\"/run/konsul/state\"",
-        &["Directory of the state. The state is rebuilt from snapshot and log after a machine crash, so it may be on a",
-          "tmpfs, which reduces writes to the disk. Its files then count as memory of the service. Default: `state` in the",
-          "data directory."]),
+        &["Directory of the log, the snapshots, the state and the identity of the node. It must survive a power failure."]),
     STORAGE_MAP_SIZE: u64 = key("storage.map_size", byte_range(64 * MIB, 16 * TIB), "\"64GiB\"",
         &["Largest size of the state. This is address space, not memory or disk. Shortly before it, the cluster refuses new",
           "data."]),
     STORAGE_FREE_RESERVE: u64 = key("storage.free_reserve", byte_range(16 * MIB, TIB), "\"256MiB\"",
-        &["With less free space than this on the disk, the node refuses writes that add data. Deletes still work. If the",
-          "state has a file system of its own, this also applies there, but at most a quarter of its size is reserved."]),
+        &["With less free space than this on the disk, the node refuses writes that add data. Deletes still work."]),
     STORAGE_BALLAST: u64 = key("storage.ballast", byte_range(0, 16 * GIB), "\"64MiB\"",
         &["Size of a file that is deleted when the disk is full, so that the log can still be purged."]),
     STORAGE_LOG_KEEP: u64 = key("storage.log_keep", byte_range(MIB, 64 * GIB), "\"256MiB\"",
@@ -174,8 +174,6 @@ keys! {
           "A snapshot is built after this much new log, or after a quarter of the size of the state, if that is more."]),
     STORAGE_LOG_PREALLOC: u64 = key("storage.log_prealloc", byte_range(0, 16 * GIB), "\"64MiB\"",
         &["Log space that is written before it is used, in two files: overwriting flushes faster than appending."]),
-    STORAGE_LOG_PREALLOC_STEP: u64 = key("storage.log_prealloc_step", byte_range(MIB, GIB), "\"16MiB\"",
-        &["Without effect. Before 0.3.0, clusters of version 2 or lower used it."]),
 
     RAFT_TIMING: Timing = key("raft.timing", Kind::RaftTiming, "\"lan\"",
         &["\"lan\": heartbeat every 75 ms, election after 250 to 350 ms. \"wan\": five times that.",

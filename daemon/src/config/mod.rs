@@ -13,6 +13,7 @@ mod listen;
 mod print;
 mod raw;
 mod reload;
+mod removed;
 mod settings;
 mod shared;
 mod systemd_units;
@@ -39,7 +40,7 @@ use crate::telemetry::trace::TraceConfig;
 use crate::text_file;
 use crate::tls::{CertUsage, TlsConfig, TlsVersion};
 use raw::RawValue;
-use settings::{Assignment, Origin, Settings};
+use settings::{Assignment, Layer, Origin, Settings};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -78,7 +79,6 @@ pub struct NodeSection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageSection {
     pub data_dir: PathBuf,
-    pub state_dir: PathBuf,
     pub map_bytes: u64,
     pub free_reserve_bytes: u64,
     pub ballast_bytes: u64,
@@ -299,7 +299,6 @@ impl Config {
         let storage = &self.storage;
         StorageConfig {
             data_dir: storage.data_dir.clone(),
-            state_dir: storage.state_dir.clone(),
             map_bytes_max: size(storage.map_bytes),
             prezero_bytes: storage.log_prealloc_bytes,
             tail_bytes_max: LOG_CACHE_BYTES_MAX,
@@ -366,30 +365,29 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     let mut merged = MergedLayers {
         settings: Settings::defaults(),
         problems: Vec::new(),
-        warnings: environment.warnings,
+        warnings: Vec::new(),
         legacy_tls_off_origin: environment.legacy_tls_off_origin,
         default_node_name: sources.host_name,
         aws,
     };
     merged.settings.put_credentials(&sources.credentials);
     if let Some((path, text)) = sources.file {
-        let (assignments, problems) = file::read(path, text);
-        merged.add_layer(assignments, problems);
+        merged.add_layer(file::read(path, text));
         merged.problems.sort_by_key(|problem| problem.line);
     }
-    merged.add_layer(environment.assignments, environment.problems);
+    merged.add_layer(environment.layer);
     if let Some(origin) = environment.legacy_tls_on_origin {
         merged.apply_legacy_tls_on(origin);
     }
-    let (assignments, problems) = sources.args.settings();
-    merged.add_layer(assignments, problems);
+    merged.add_layer(sources.args.settings());
     merged.warn_about_effects();
     merged
 }
 
 impl MergedLayers {
-    /// `problems`: those that were found while the layer was read.
-    fn add_layer(&mut self, assignments: Vec<Assignment>, problems: Vec<Problem>) {
+    fn add_layer(&mut self, layer: Layer) {
+        let Layer { assignments, problems, warnings } = layer;
+        self.warnings.extend(warnings);
         self.problems.extend(problems);
         self.problems.extend(self.settings.apply_layer(assignments));
     }

@@ -1,7 +1,8 @@
 //! Layers of settings: defaults, file, environment and flags. Later layers override earlier ones, and each value knows its source.
 
-use super::keys::{KEYS, Key, TypedKey};
+use super::keys::{KEYS, Key, TypedKey, unknown_key_error};
 use super::raw::RawValue;
+use super::removed;
 use super::value::{BadValue, SettingType, Value};
 use crate::checks::DefinitionError;
 use std::collections::BTreeMap;
@@ -32,6 +33,26 @@ pub(super) struct Assignment {
     pub(super) key: &'static Key,
     pub(super) raw: RawValue,
     pub(super) origin: Origin,
+}
+
+/// The content of one source of settings: the file, the environment or the flags.
+#[derive(Debug, Default)]
+pub(super) struct Layer {
+    pub(super) assignments: Vec<Assignment>,
+    /// The problems that are found without interpreting values.
+    pub(super) problems: Vec<Problem>,
+    /// Ignored settings.
+    pub(super) warnings: Vec<Problem>,
+}
+
+impl Layer {
+    /// Reports a `section.key` that does not exist.
+    pub(super) fn report_unknown_key(&mut self, path: &str, origin: &Origin) {
+        match removed::warning_for_key(path) {
+            Some(warning) => self.warnings.push(Problem::at(origin, warning)),
+            None => self.problems.push(Problem::at(origin, unknown_key_error(path))),
+        }
+    }
 }
 
 /// The values of all keys that have one.

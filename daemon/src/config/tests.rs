@@ -29,7 +29,7 @@ fn resolve_case(text: &str) -> Result<(Config, Settings), ConfigError> {
     Ok((config, layers.settings))
 }
 
-fn layers_of_case(text: &str) -> MergedLayers {
+pub(super) fn layers_of_case(text: &str) -> MergedLayers {
     let words =
         |prefix: &str| text.lines().filter_map(move |line| line.strip_prefix(prefix)).map(str::to_owned).collect();
     let variables: Vec<String> = words("#env ");
@@ -257,7 +257,6 @@ fn a_standalone_node_needs_no_tls_and_binds_no_peer_port() {
     let config = load("");
     assert_eq!((config.peer.listen, config.tls.files), (None, None));
     assert_eq!(config.node.name, "host-7");
-    assert_eq!(config.storage.state_dir, Path::new("/var/lib/konsul/state"));
     assert_eq!(config.http.advertise, "http://127.0.0.1:8500");
 }
 

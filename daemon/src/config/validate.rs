@@ -253,17 +253,9 @@ impl Validator<'_> {
         }
     }
 
-    fn storage_section(&mut self) -> StorageSection {
-        let data_dir = self.get(&keys::STORAGE_DATA_DIR);
-        let state_dir = self.get(&keys::STORAGE_STATE_DIR).unwrap_or_else(|| data_dir.join("state"));
-        if data_dir.starts_with(&state_dir) {
-            let text = "`storage.state_dir` contains the data directory, but its content may be deleted after a crash \
-                        of the host; use a separate directory";
-            self.report_problem(&keys::STORAGE_STATE_DIR, text);
-        }
+    fn storage_section(&self) -> StorageSection {
         StorageSection {
-            data_dir,
-            state_dir,
+            data_dir: self.get(&keys::STORAGE_DATA_DIR),
             map_bytes: self.get(&keys::STORAGE_MAP_SIZE),
             free_reserve_bytes: self.get(&keys::STORAGE_FREE_RESERVE),
             ballast_bytes: self.get(&keys::STORAGE_BALLAST),

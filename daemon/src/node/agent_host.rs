@@ -10,8 +10,8 @@ use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
 use super::supervise::AGENT_LAG_PROBE_INTERVAL;
 use super::{
-    ExitReason, HttpServer, NodeError, agent_faults, build, data_dir, host_address, listen, read_token_file, rejoin,
-    self_check, supervise, tls_ports,
+    ExitReason, HttpServer, NodeError, agent_faults, build, host_address, listen, read_token_file, rejoin, self_check,
+    supervise, tls_ports,
 };
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
@@ -130,7 +130,6 @@ impl AdmittedAgent {
         passed.close(listen::RPC_FD_NAME);
         let started = Supervisor::start(["listening", "connected to a server"]);
         let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::StartSupervisor { source })?;
-        data_dir::warn_if_other_owner(&config.storage.data_dir);
         let ports = BoundSockets::open(&config, passed)?;
         listening.mark_met();
         let clock = Clock::start();

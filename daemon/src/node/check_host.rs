@@ -2,6 +2,7 @@
 //! because it has the user, the limits and the sandbox of the service.
 
 use super::NodeError;
+use super::data_dir::ensure_own_data_dir;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::config::{Config, Problem};
 use crate::telemetry::chain;
@@ -21,9 +22,8 @@ pub(super) fn host_mistakes(config: &Config) -> Vec<Problem> {
     let storage = &config.storage;
     let is_server = AgentIdentity::load(&storage.data_dir).is_ok_and(|agent| agent.is_none());
     let mut storage_mistakes = Vec::new();
-    storage_mistakes.extend(unwritable("storage.data_dir", &storage.data_dir));
+    storage_mistakes.extend(unusable_data_dir(&storage.data_dir));
     if is_server {
-        storage_mistakes.extend(unwritable("storage.state_dir", &storage.state_dir));
         storage_mistakes.extend(unmappable(storage.map_bytes));
     }
     let storage_mistakes = storage_mistakes.into_iter().map(|text| Problem::in_section("storage", text));
@@ -37,11 +37,18 @@ pub(super) fn is_in_unit_directory(path: &Path) -> bool {
 }
 
 /// A start creates a missing directory, so the nearest one that exists has to be writable.
-fn unwritable(key: &str, dir: &Path) -> Option<String> {
+fn unusable_data_dir(dir: &Path) -> Option<String> {
     let dir = std::path::absolute(dir).ok().filter(|dir| !is_in_unit_directory(dir))?;
+    if let Err(error) = ensure_own_data_dir(&dir) {
+        return Some(error.to_string());
+    }
     let existing = dir.ancestors().find(|path| path.exists())?;
     let error = access(existing, Access::WRITE_OK | Access::EXEC_OK).err()?;
-    Some(format!("{key} is {}, but the service cannot write to {}: {error}", dir.display(), existing.display()))
+    Some(format!(
+        "storage.data_dir is {}, but the service cannot write to {}: {error}",
+        dir.display(),
+        existing.display()
+    ))
 }
 
 fn unmappable(map_bytes: u64) -> Option<String> {

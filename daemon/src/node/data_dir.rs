@@ -1,4 +1,4 @@
-//! Warnings and advice for a data directory that has another owner or cannot be opened.
+//! Refuses a data directory that has another owner, and gives advice for one that cannot be opened.
 
 use crate::storage::OpenError;
 use konsul_api::error::error_and_causes;
@@ -8,18 +8,25 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Warns if root uses the directory of another user. That user cannot open files that root creates, and the service would not
-/// start.
-pub(super) fn warn_if_other_owner(dir: &Path) {
-    let Ok(owner) = std::fs::metadata(dir).map(|metadata| metadata.uid()) else { return };
-    if geteuid().is_root() && owner != 0 {
-        tracing::warn!(
-            "{} belongs to user {owner}, but this process runs as root, and that user could not open new files there; \
-             run konsuld as that user, for example by `systemctl start konsul`, after `chown --recursive {owner} {}`",
-            dir.display(),
-            dir.display()
-        );
-    }
+/// The data directory belongs to another user, who could not open the files that this process would create there.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "data directory {dir} belongs to user {owner}, but this process runs as user {user}; run konsuld as the owner, for \
+     example with `systemctl start konsul`, or use another directory with --data-dir"
+)]
+pub struct ForeignDataDir {
+    dir: PathBuf,
+    owner: u32,
+    user: u32,
+}
+
+/// Refuses the data directory of another user. One of root is accepted, because root can open every file, and the volumes of containers
+/// often belong to root. A directory that cannot be inspected is left to the code that creates or opens it.
+pub fn ensure_own_data_dir(dir: &Path) -> Result<(), ForeignDataDir> {
+    let Ok(metadata) = std::fs::metadata(dir) else { return Ok(()) };
+    let owner = metadata.uid();
+    let user = geteuid().as_raw();
+    if owner == user || owner == 0 { Ok(()) } else { Err(ForeignDataDir { dir: dir.to_owned(), owner, user }) }
 }
 
 /// Returns the newest archive in the usual directory for backups, which is next to the data directory.
@@ -60,16 +67,6 @@ pub(super) fn open_error_advice(dir: &Path, error: &(dyn Error + 'static)) -> St
         );
     }
     let own_uid = geteuid().as_raw();
-    let is_of_state = matches!(error.downcast_ref::<OpenError>(), Some(OpenError::State { .. }));
-    if is_of_state && kind == Some(io::ErrorKind::ReadOnlyFilesystem) {
-        return " (set storage.state_dir to a writable directory)".to_owned();
-    }
-    if is_of_state && kind == Some(io::ErrorKind::PermissionDenied) {
-        let dir = dir.display();
-        return format!(
-            " (give the files to this user: chown --recursive {own_uid} {dir}, and also storage.state_dir if that is set)"
-        );
-    }
     let owner = std::fs::metadata(dir).map(|metadata| metadata.uid());
     match (kind, owner) {
         (Some(io::ErrorKind::PermissionDenied), Ok(owner)) if owner != own_uid => format!(

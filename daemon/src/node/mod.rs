@@ -37,6 +37,7 @@ mod trace_collector;
 pub use agent_host::{AdmittedAgent, RunningAgent};
 pub use catalog::LocalCatalog;
 pub use check_config::check_files;
+pub use data_dir::{ForeignDataDir, ensure_own_data_dir};
 pub use remote_catalog::RemoteCatalog;
 pub use trace_collector::{TraceCollector, TraceCollectorError};
 
@@ -275,13 +276,11 @@ impl Node {
         rejoin::quarantine_data_if_marked(&storage_settings)?;
         let space_config = SpaceConfig {
             data_dir: storage_settings.data_dir.clone(),
-            state_dir: storage_settings.state_dir.clone(),
             reserve_bytes: config.storage.free_reserve_bytes,
             ballast_bytes: config.storage.ballast_bytes,
         };
         let storage = open_storage(&config, &storage_settings, &metrics, stop).await?;
-        data_dir::warn_if_other_owner(&storage_settings.data_dir);
-        if let Some(dir) = storage.state_dir_for_fd_store() {
+        if let Some(dir) = storage.open_state_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
         let member_name = storage.identity.as_ref().map(|identity| identity.name.as_str());
@@ -532,7 +531,7 @@ async fn open_storage(
     metrics: &Metrics,
     stop: &CancellationToken,
 ) -> Result<Storage, NodeError> {
-    storage::distrust_after_memory_fault(&storage_settings.state_dir);
+    storage::distrust_after_memory_fault(&storage_settings.state_dir());
     let open = || Storage::open(storage_settings, Watches::new(), &metrics.storage);
     let failed = |source| NodeError::OpenStorage { data_dir: storage_settings.data_dir.clone(), source };
     let storage = match open() {

@@ -41,9 +41,8 @@ fn the_catalog_survives_a_leader_failure_and_shows_members_that_are_down() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     for node in &cluster.nodes {
         node.replace_in_config("[cluster]\n", "[cluster]\ncritical_after = \"2s\"\n");
-        node.start();
     }
-    cluster.wait_healthy();
+    cluster.init_and_join();
     let leader = cluster.leader();
     let followers = cluster.followers();
     let (requested, other) = (&cluster.nodes[followers[0]], &cluster.nodes[followers[1]]);

@@ -12,8 +12,7 @@ fn start_node() -> Cluster {
     std::fs::create_dir(&dir).unwrap();
     let section = format!("[agent]\nscript_checks = \"all\"\nservices_dir = {dir:?}\n[node]\n");
     cluster.nodes[0].replace_in_config("[node]\n", &section);
-    cluster.nodes[0].start();
-    cluster.wait_healthy();
+    cluster.init_and_join();
     cluster
 }
 

@@ -66,7 +66,7 @@ fn a_joining_server_adopts_the_datacenter_name_or_is_refused_if_it_has_another()
 
 #[test]
 fn a_static_peer_adopts_the_datacenter_name_of_the_cluster() {
-    let cluster = Cluster::prepare(Options { nodes: 2, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 2, ..Options::static_peers() });
     configure(&cluster.nodes[0], "eu1");
     cluster.nodes.iter().for_each(Node::start);
     wait_name(&cluster.nodes[1], "eu1");

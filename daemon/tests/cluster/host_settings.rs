@@ -67,7 +67,7 @@ fn sigusr1_and_sigusr2_are_ignored_and_urls_may_contain_unescaped_quotes() {
 
 #[test]
 fn a_single_node_serves_https_without_any_command() {
-    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::static_peers() });
     let (node, https) = (&cluster.nodes[0], own_address());
     node.replace_in_config("[http]\n", &format!("[https]\nlisten = [\"{https}\"]\n[http]\n"));
     node.start();

@@ -14,7 +14,7 @@ const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
 /// not cause
 /// a change of leader.
 fn stable_cluster(nodes: usize, spare: usize) -> Cluster {
-    Cluster::with(Options { nodes, spare, ..Options::default() })
+    Cluster::with(Options { nodes, spare, ..Options::static_peers() })
 }
 
 fn configure(node: &Node, json: &str) {

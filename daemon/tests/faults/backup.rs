@@ -170,7 +170,7 @@ fn no_index_goes_back_for_a_hundred_watchers_while_an_archive_is_restored() {
 
 #[test]
 fn a_lost_cluster_is_restored_from_an_encrypted_archive_with_higher_indexes() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_static(3);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     for n in 0..200 {
         let reply = all[n % 3].client().put(&format!("kept/{n:03}"), &format!("flags={n}"), b"value").unwrap();

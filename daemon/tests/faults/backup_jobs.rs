@@ -198,7 +198,7 @@ fn a_manual_backup_has_no_side_effects_stays_encrypted_and_allows_a_rollback() {
 
 #[test]
 fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty_host() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_static(1);
     let node = &cluster.nodes[0];
     let key = cluster.dir.join("key.txt");
     let recipient = new_key(&key);

@@ -338,11 +338,11 @@ fn a_read_only_disk_refuses_writes_while_reads_continue() {
     assert!(refused.status == 503 && refused.text().contains("read-only: disk full or read-only"), "{refused}");
 }
 
-/// Mounts a small disk, and another one for the state.
+/// Mounts a small disk, and another one on the directory of the state, so that the state can run out of space before the log.
 fn two_disks(home: &Path) {
     mount::small_tmpfs(home);
-    let state = home.join("state");
-    fs::create_dir(&state).unwrap();
+    let state = home.join("data/state");
+    fs::create_dir_all(&state).unwrap();
     mount::small_tmpfs(&state);
 }
 
@@ -455,8 +455,7 @@ fn fill_with_values(storage: &'static str, log: &str, disk: fn(&Path)) {
     let cluster = Cluster::prepare(options);
     let node = &cluster.nodes[0];
     node.replace_in_config("log_prealloc = \"1MiB\"", log);
-    node.start();
-    cluster.wait_healthy();
+    cluster.init_and_join();
     let value = random_bytes(VALUE.len());
     let mut client = node.client();
     let mut rounds = Vec::new();
@@ -525,15 +524,12 @@ fn a_restore_needs_space_for_one_more_copy_of_the_keys_and_is_refused_without_it
         return skip(&why);
     }
     let disk = Disk::PerNode(|home| {
-        fs::create_dir(home.join("data")).unwrap();
-        mount::ext4(&home.join("data"));
-        fs::create_dir(home.join("state")).unwrap();
-        mount::small_tmpfs(&home.join("state"));
+        mount::small_tmpfs(home);
+        mount::grow_tmpfs(home);
     });
     let cluster = Cluster::with(Options { nodes: 3, disk, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
-    mount::grow_tmpfs(&node.state_dir);
-    // The others' disk of the state has room for two copies of these and the reserve, but not for three copies.
+    // A disk has space for these keys, their restore and the reserve, but not for a second restore beside more keys.
     for n in 0..68 {
         assert!(node.client().put(&format!("big/{n}"), "", &VALUE).unwrap().is_true());
     }

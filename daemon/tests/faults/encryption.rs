@@ -53,7 +53,7 @@ fn accepts_plaintext(address: SocketAddr) -> bool {
 
 #[test]
 fn a_plaintext_cluster_becomes_encrypted_by_rolling_restarts_without_a_failed_request() {
-    let cluster = Cluster::with(Options { nodes: 3, tls: "mode = \"off\"\n", ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, tls: "mode = \"off\"\n", ..Options::static_peers() });
     wait_encryption(&cluster, "none");
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     storm.wait_progress(100);

@@ -81,7 +81,7 @@ fn the_log_before_the_restore_of_another_clusters_archive_is_still_archived() {
 
 #[test]
 fn a_restore_on_an_empty_host_that_is_killed_leaves_nothing_or_a_whole_node() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_static(1);
     let node = &cluster.nodes[0];
     (0..20).for_each(|n| put(node, &format!("large/{n}"), &"x".repeat(256 << 10)));
     put(node, "color", "archived");

@@ -1,6 +1,6 @@
 //! The data directory of a node that the first release wrote (commit 30adbb9): its log is in LMDB, and it knows neither sessions nor services.
 //!
-//! To make `first_release.tar.zst`, a konsuld of that commit ran with `storage.data_dir`, `storage.state_dir`, `cluster.form = "init"` and
+//! To make `first_release.tar.zst`, a konsuld of that commit ran with the directories `data` and `state`, `cluster.form = "init"` and
 //! `cluster.certificate_life = "10s"`, so that the certificate has always expired. It received the writes that the test reads back, with a
 //! snapshot before the last ones, and was stopped with SIGTERM. Then:
 //! `tar --sort=name --owner=0 --group=0 --mtime=@0 -c data state | zstd -19`.
@@ -46,6 +46,7 @@ pub(crate) fn prepared(spare: usize) -> Cluster {
     let cluster = Cluster::prepare(Options { nodes: 1, spare, formation, ..Options::default() });
     let home = cluster.nodes[0].data_dir.parent().unwrap();
     tar::Archive::new(zstd::Decoder::new(ARCHIVE).unwrap()).unpack(home).unwrap();
+    fs::rename(home.join("state"), &cluster.nodes[0].state_dir).unwrap();
     cluster
 }
 

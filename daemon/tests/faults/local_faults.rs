@@ -137,7 +137,7 @@ fn a_node_whose_default_dns_port_is_taken_is_named_only_if_it_has_the_default_ht
         UdpSocket::bind("127.0.0.1:8600").unwrap()
     };
     let _other_process = thread::scope(|scope| scope.spawn(take_port).join().unwrap());
-    node.start();
+    cluster.init_and_join();
     node.wait_log(&["this node serves no DNS"]);
     wait_status_begins_with(node, "Everything works");
     node.terminate();

@@ -103,7 +103,7 @@ fn a_leader_leaves_under_load_and_no_request_fails() {
 
 #[test]
 fn a_node_removed_while_running_stops_and_stays_stopped() {
-    let cluster = Cluster::start(5);
+    let cluster = Cluster::start_static(5);
     let storm = Writers::start(&[cluster.nodes[cluster.leader()].http], 2, "w");
     let gone = &cluster.nodes[cluster.followers()[0]];
     let other = &cluster.nodes[cluster.followers()[1]];
@@ -255,7 +255,7 @@ fn two_nodes_that_moved_at_once_find_each_other_through_the_third() {
 
 #[test]
 fn a_cluster_reconnects_after_all_addresses_changed() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_static(3);
     assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());
     cluster.nodes.iter().for_each(Node::terminate);
     // Like an operator, the test changes all addresses, and updates every configuration.
@@ -309,7 +309,6 @@ pub(crate) fn clone_member(cluster: &Cluster, member: &Node) -> Node {
     assert!(copied.success());
     let config = fs::read_to_string(&member.config).unwrap();
     let config = config.replace(member.data_dir.to_str().unwrap(), copy.data_dir.to_str().unwrap());
-    let config = config.replace(member.state_dir.to_str().unwrap(), copy.state_dir.to_str().unwrap());
     fs::write(&copy.config, config.replace(&format!("{}:", member.http.ip()), &format!("{}:", copy.http.ip())))
         .unwrap();
     member.start();

@@ -61,9 +61,8 @@ fn konsulctl_on_the_surviving_host_reports_how_many_nodes_respond() {
     let cluster = Cluster::prepare(Options { nodes: 3, raft: "hold = \"300ms\"", ..Options::default() });
     for node in &cluster.nodes {
         node.replace_in_config("[http]\n", "[http]\nadvertise = \"http://127.0.0.1:8500\"\n");
-        node.start();
     }
-    cluster.wait_healthy();
+    cluster.init_and_join();
     konsulctl::run_ok(&cluster.nodes[0], "kv put a 1");
 
     // One node is dead. A follower reports that too, and that no other node may fail.
@@ -105,8 +104,7 @@ fn a_member_that_restarts_alone_answers_dns_before_resolvers_give_up() {
     let node = &cluster.nodes[0];
     let server = SocketAddr::new(node.http.ip(), 8600);
     node.replace_in_config("[http]\n", &format!("[dns]\nlisten = [\"{server}\"]\n[http]\n"));
-    cluster.nodes.iter().for_each(Node::start);
-    cluster.wait_healthy();
+    cluster.init_and_join();
     cluster.nodes.iter().for_each(Node::kill9);
     node.start();
     wait_until("the node answers from its state", || {

@@ -419,7 +419,7 @@ fn a_single_node_needs_a_certificate_for_clients_only_for_a_join_token() {
 
 #[test]
 fn the_first_token_of_static_peers_changes_nothing_while_a_server_is_down() {
-    let cluster = Cluster::with(Options { nodes: 3, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, ..Options::static_peers() });
     let (asked, down) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.leader()]);
     down.kill9();
     assert_serves(asked, "two");
@@ -464,7 +464,7 @@ fn assert_returns_after_damage(cluster: &Cluster) {
 
 #[test]
 fn static_peers_admit_hosts_by_token_and_then_no_stranger_by_its_certificate() {
-    let cluster = Cluster::with(Options { nodes: 3, spare: 2, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, spare: 2, ..Options::static_peers() });
     let (first, agent, server) = (&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]);
     let ca_file = cluster.dir.join("ca.pem");
     [agent, server].into_iter().for_each(remove_static_peers);
@@ -525,7 +525,7 @@ fn a_take_over_is_refused_if_the_other_servers_run_but_cannot_be_asked() {
 
 #[test]
 fn static_peers_admit_no_stranger_by_its_certificate_after_a_restore_on_an_empty_host() {
-    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::static_peers() });
     let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     let (ca_file, archive) = (cluster.dir.join("ca.pem"), cluster.dir.join("backup.kbs").display().to_string());
     remove_static_peers(agent);

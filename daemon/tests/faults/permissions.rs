@@ -242,7 +242,7 @@ fn an_unknown_token_is_refused_and_the_first_token_of_a_request_takes_precedence
     assert!(refusals.to_string().contains("key:read a"), "{refusals}");
     let made = guarded.token(&[]);
     node.terminate();
-    let files = [&node.data_dir, &node.state_dir].into_iter().flat_map(|dir| crate::support::files::files(dir));
+    let files = crate::support::files::files(&node.data_dir).into_iter();
     for (path, bytes) in files.chain([("the log".into(), node.log_text().into_bytes())]) {
         for secret in [root, &made.secret_id] {
             assert!(
@@ -340,7 +340,7 @@ fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = Cluster::prepare(Options { nodes: 3, net: true, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 3, net: true, ..Options::static_peers() });
     for node in &cluster.nodes {
         let socket = cluster.dir.join(format!("{}.sock", node.name));
         node.replace_in_config("[http]\n", &format!("[http]\nadmin_socket = \"{}\"\n", socket.display()));
@@ -377,7 +377,7 @@ fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
 /// A new cluster replaces a lost one, by restoring an archive.
 #[test]
 fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_static(1);
     let node = &cluster.nodes[0];
     let file = cluster.dir.join("a.kbs");
     let ctl = |line: &str| konsulctl::run_ok(node, line);

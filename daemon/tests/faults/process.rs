@@ -1,7 +1,7 @@
-//! Signals and limits of the process.
+//! Signals, limits and the user of the process.
 
 use crate::support::cluster::Formation;
-use crate::support::{Cluster, Options, konsulctl, wait_until};
+use crate::support::{Cluster, Options, konsulctl, skip, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -51,4 +51,19 @@ fn a_node_that_is_about_to_restart_itself_stops_on_sigterm() {
     node.wait_log(&["stopping; a second signal"]);
     drop(unfinished);
     assert!(node.wait_exit().success());
+}
+
+#[test]
+fn the_data_directory_of_another_user_is_refused_and_stays_as_it_is() {
+    if !rustix::process::geteuid().is_root() {
+        return skip("only root can give a directory to another user");
+    }
+    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let node = &cluster.nodes[0];
+    std::fs::create_dir(&node.data_dir).unwrap();
+    std::os::unix::fs::chown(&node.data_dir, Some(65534), None).unwrap();
+    node.start();
+    assert_eq!(node.wait_exit().code(), Some(2));
+    node.wait_log(&["belongs to user 65534, but this process runs as user 0"]);
+    assert_eq!(std::fs::read_dir(&node.data_dir).unwrap().count(), 0);
 }

@@ -179,7 +179,7 @@ fn excluded_nodes_that_start_without_a_network_acknowledge_no_write_once_connect
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::static_peers() });
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
     cluster.nodes.iter().for_each(Node::kill9);
     recover(&cluster, survivor);
@@ -207,18 +207,6 @@ fn excluded_nodes_that_start_without_a_network_acknowledge_no_write_once_connect
     });
 }
 
-/// Configures a node that gets its certificates from the cluster's own CA.
-fn use_cluster_ca(node: &Node) {
-    let ip = node.http.ip();
-    let text = format!(
-        "[node]\nname = {:?}\n[storage]\ndata_dir = {:?}\nstate_dir = {:?}\nmap_size = \"1GiB\"\nlog_prealloc = \"1MiB\"\n\
-         log_prealloc_step = \"1MiB\"\nfree_reserve = \"16MiB\"\nballast = \"0B\"\n[http]\nlisten = [\"{ip}:8500\"]\n[peer]\n\
-         listen = \"{ip}:8300\"\n[cluster]\nform = \"init\"\n[log]\nformat = \"json\"\n",
-        node.name, node.data_dir, node.state_dir
-    );
-    std::fs::write(&node.config, text).unwrap();
-}
-
 /// Sends a request until the node answers with status 200.
 fn post<T: serde::de::DeserializeOwned>(node: &Node, path: &str, body: &str) -> T {
     wait_until(&format!("{} takes {path}", node.name), || {
@@ -242,7 +230,6 @@ fn join(first: &Node, others: &[Node]) {
 fn a_recovered_cluster_with_its_own_ca_serves_and_refuses_its_old_certificates() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
-    cluster.nodes.iter().for_each(use_cluster_ca);
     cluster.nodes.iter().for_each(Node::start);
     let _: JoinedResponse = post(survivor, "/v1/cluster/init", "");
     join(survivor, others);

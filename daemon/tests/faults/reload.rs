@@ -56,7 +56,7 @@ fn wait_cert_expiry(node: &Node, year: &str) {
 
 #[test]
 fn valid_new_certificate_files_are_loaded_and_broken_ones_ignored_without_a_failed_request() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_static(3);
     let storm = Writers::start(&cluster.addresses(), 3, "w");
     storm.wait_progress(50);
     let node = &cluster.nodes[1];

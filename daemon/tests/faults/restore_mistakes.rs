@@ -176,7 +176,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
 #[test]
 fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datacenter() {
     const NAME: &str = "datacenter = \"fra1\"\n";
-    let first = Cluster::with(Options { nodes: 1, http: NAME, ..Options::default() });
+    let first = Cluster::with(Options { nodes: 1, http: NAME, ..Options::static_peers() });
     let lost = &first.nodes[0];
     let destination = first.dir.join("backups").display().to_string();
     let without_acl = save(lost, &destination, "red");
@@ -186,7 +186,7 @@ fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datac
     assert_exit(lost, &format!("snapshot inspect {without_acl}"), 0, "fra1");
     lost.kill9();
 
-    let second = Cluster::start(1);
+    let second = Cluster::start_static(1);
     let new = &second.nodes[0];
     konsulctl::run_ok(new, &format!("snapshot save --to {destination}"));
     assert_exit(new, &format!("snapshot restore {destination} --yes"), EXIT_REFUSED, "--allow-cluster-change");

@@ -46,7 +46,7 @@ fn assert_empty_majority_waits(cluster: &Cluster) {
 
 #[test]
 fn static_peers_that_have_lost_their_disks_form_no_cluster_beside_a_survivor() {
-    assert_empty_majority_waits(&Cluster::start(3));
+    assert_empty_majority_waits(&Cluster::start_static(3));
 }
 
 /// Prepares three nodes that share a bootstrap token for this number of nodes.
@@ -108,7 +108,7 @@ fn a_majority_forms_the_cluster_although_the_third_node_accepts_connections_and_
 
 #[test]
 fn no_second_cluster_is_formed_while_discovery_finds_the_first() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_static(3);
     let node = cluster.extra_node(4, &format!("[cluster]\nform = \"init\"\n{}", discovery_of(&cluster)));
     node.start();
     let _ended = KillOnDrop(&node);

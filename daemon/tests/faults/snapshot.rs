@@ -44,7 +44,7 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot_and_catches_up() {
 
 #[test]
 fn a_wiped_node_rejoins_under_a_new_id() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_static(3);
     let storm = Writers::start(&cluster.addresses(), 4, "w");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     // First a follower is wiped, then the leader, then the node that formed the cluster.

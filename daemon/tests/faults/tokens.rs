@@ -385,7 +385,7 @@ fn after_all_hosts_are_lost_an_archive_brings_the_issuer_back_and_holds_no_secre
     node.terminate();
 
     // Neither the stored files nor the log contain the secret. Other tests cover encrypted secrets.
-    let stored = [&node.data_dir, &node.state_dir].into_iter().flat_map(|dir| files(dir)).map(|(_, bytes)| bytes);
+    let stored = files(&node.data_dir).into_iter().map(|(_, bytes)| bytes);
     let unpacked =
         zstd::decode_all(&archive[archive.windows(4).position(|at| at == [0x28, 0xb5, 0x2f, 0xfd]).unwrap()..]);
     let records = unpacked.unwrap();
@@ -412,7 +412,7 @@ fn after_all_hosts_are_lost_an_archive_brings_the_issuer_back_and_holds_no_secre
     other.kill9();
 
     // A cluster that does not support tenants, such as static peers before their first join token, still restores the keys and values.
-    let with_files = Cluster::start(2);
+    let with_files = Cluster::start_static(2);
     let plain = cluster.extra_node(6, "[tls]\nmode = \"off\"\n");
     plain.start();
     for node in [&plain, &with_files.nodes[0]] {

@@ -128,9 +128,8 @@ fn a_write_on_a_follower_is_one_trace_over_two_nodes_without_the_key_and_the_val
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     for node in &cluster.nodes {
         configure(node, &collector.endpoint(), "0.0");
-        node.start();
     }
-    cluster.wait_healthy();
+    cluster.init_and_join();
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     let mut client = follower.client();
     let (write, read) = ([0x11; 16], [0x22; 16]);
@@ -204,9 +203,8 @@ fn forwarding_works_with_a_leader_without_tracing() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     for node in &cluster.nodes {
         node.install(&before);
-        node.start();
     }
-    cluster.wait_healthy();
+    cluster.init_and_join();
     let follower = &cluster.nodes[cluster.followers()[0]];
     follower.terminate();
     configure(follower, &collector.endpoint(), "1.0");
@@ -238,8 +236,7 @@ fn an_unreachable_collector_causes_only_dropped_spans_and_one_warning() {
     let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
     let node = &cluster.nodes[0];
     configure(node, &format!("http://{address}"), "1.0");
-    node.start();
-    cluster.wait_healthy();
+    cluster.init_and_join();
     wait_until("spans of two batches, dropped", || {
         assert!(node.client().put("k", "", b"v").unwrap().is_true());
         let dropped = node.metric("konsul_otlp_spans_dropped_total", "")?;

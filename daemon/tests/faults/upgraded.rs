@@ -114,7 +114,8 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn static_peers_with_certificate_files_admit_an_agent_after_their_upgrade() {
     let (before, own) = (previous_binary(), own_binary());
-    let cluster = Cluster::with(Options { nodes: 3, spare: 1, binary: Some(before.clone()), ..Options::default() });
+    let cluster =
+        Cluster::with(Options { nodes: 3, spare: 1, binary: Some(before.clone()), ..Options::static_peers() });
     let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     let writers = Writers::start(&cluster.addresses(), 3, "w");
     for node in &cluster.nodes[..2] {
@@ -149,7 +150,7 @@ fn static_peers_with_certificate_files_admit_an_agent_after_their_upgrade() {
 fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
     let (before, own) = (previous_binary(), own_binary());
     let binary = Some(before.clone());
-    let cluster = Cluster::with(Options { nodes: 3, raft: RAFT_CONFIG, binary, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, raft: RAFT_CONFIG, binary, ..Options::static_peers() });
     rolling_upgrade(&cluster, "on", &own);
     let status = upgrade_status(&cluster.nodes[0]);
     assert!(

@@ -160,7 +160,6 @@ pub(crate) async fn port() -> (TcpListener, String) {
 fn storage(dir: &TempDir, metrics: &Metrics) -> Storage {
     let config = StorageConfig {
         data_dir: dir.path().to_owned(),
-        state_dir: dir.path().join("state"),
         map_bytes_max: 1 << 28,
         prezero_bytes: 1 << 20,
         tail_bytes_max: 1 << 20,
@@ -245,8 +244,7 @@ impl Node {
         let tls = PeerTls::from_credentials(&material, TlsVersion::V1_3).unwrap();
         let local = LocalIdentity { cluster_id: Some(CLUSTER), node_id, name: name.clone(), epoch: 0 };
         let pool = Pool::new(Transport::Tls(tls.clone()), local.clone(), metrics.peer.clone(), &Handle::current());
-        let (data_dir, state_dir) = (dir.path().to_owned(), dir.path().join("state"));
-        let space = SpaceConfig { data_dir, state_dir, reserve_bytes: 0, ballast_bytes: 0 };
+        let space = SpaceConfig { data_dir: dir.path().to_owned(), reserve_bytes: 0, ballast_bytes: 0 };
         let snapshots = storage.state.store().snapshots().path().to_owned();
         let parts = ConsensusInputs {
             config: raft_config(),

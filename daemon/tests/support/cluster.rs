@@ -2,6 +2,7 @@
 
 use super::certs;
 use super::janitor::Janitor;
+use super::konsulctl::form_and_join;
 use super::net::{self, Net};
 use super::node::{Node, own_binary, tail};
 use super::subnet::Subnet;
@@ -31,8 +32,10 @@ pub(crate) enum Disk {
 /// The way in which the nodes form a cluster.
 #[derive(Default)]
 pub(crate) enum Formation {
-    /// Each node knows all others and has a certificate.
+    /// As with the package: the nodes wait for `cluster init` and `cluster join`.
     #[default]
+    InitAndJoin,
+    /// Each node knows all others and has certificate files. A single node has neither, and forms a cluster by itself.
     StaticPeers,
     /// The configuration contains only these lines from the section `cluster` on. The test lets the nodes join.
     Custom(String),
@@ -53,7 +56,7 @@ pub(crate) enum Timing {
 pub(crate) struct Options {
     pub(crate) nodes: usize,
     pub(crate) formation: Formation,
-    /// Number of additional nodes, which the others do not know. They join when a test starts them.
+    /// Number of additional nodes, which are not started, and which the others do not know.
     pub(crate) spare: usize,
     /// Lines of the section `raft`.
     pub(crate) raft: &'static str,
@@ -69,6 +72,13 @@ pub(crate) struct Options {
     pub(crate) disk: Disk,
     /// The konsuld that all nodes have at first; `None`: that of this version.
     pub(crate) binary: Option<PathBuf>,
+}
+
+impl Options {
+    /// Returns the defaults for a test that depends on the list of peers, or on certificate files.
+    pub(crate) fn static_peers() -> Options {
+        Options { formation: Formation::StaticPeers, ..Options::default() }
+    }
 }
 
 pub(crate) struct Cluster {
@@ -92,11 +102,29 @@ impl Cluster {
         Cluster::with(Options { nodes, timing: Timing::Lan, ..Options::default() })
     }
 
+    /// Starts a cluster whose nodes have a list of peers.
+    pub(crate) fn start_static(nodes: usize) -> Cluster {
+        Cluster::with(Options { nodes, ..Options::static_peers() })
+    }
+
     pub(crate) fn with(options: Options) -> Cluster {
+        let is_formed_by_commands = matches!(options.formation, Formation::InitAndJoin);
         let cluster = Cluster::prepare(options);
-        cluster.nodes.iter().for_each(Node::start);
-        cluster.wait_healthy();
+        if is_formed_by_commands {
+            cluster.init_and_join();
+        } else {
+            cluster.nodes.iter().for_each(Node::start);
+            cluster.wait_healthy();
+        }
         cluster
+    }
+
+    /// Starts the prepared nodes, forms their cluster as an operator does, and waits until it is healthy.
+    pub(crate) fn init_and_join(&self) {
+        self.nodes.iter().for_each(Node::start);
+        self.nodes.iter().for_each(Node::wait_joinable);
+        form_and_join(&self.nodes);
+        self.wait_healthy();
     }
 
     /// Prepares a cluster without starting its nodes.
@@ -129,7 +157,7 @@ impl Cluster {
                 name: name.clone(),
                 http: SocketAddr::new(*address, 8500),
                 data_dir: home.join("data"),
-                state_dir: home.join("state"),
+                state_dir: home.join("data/state"),
                 config: dir.join(format!("{name}.toml")),
                 log: dir.join(format!("{name}.log")),
                 netns: net.as_ref().map(|net| net.netns(at + 1)),
@@ -154,7 +182,7 @@ impl Cluster {
             name: name.clone(),
             http: SocketAddr::new(address, 8500),
             data_dir: home.join("data"),
-            state_dir: home.join("state"),
+            state_dir: home.join("data/state"),
             config: self.dir.join(format!("{name}.toml")),
             log: self.dir.join(format!("{name}.log")),
             netns: None,
@@ -164,10 +192,10 @@ impl Cluster {
             child: Mutex::new(None),
         };
         let text = format!(
-            "[node]\nname = \"{name}\"\n[storage]\ndata_dir = {:?}\nstate_dir = {:?}\nmap_size = \"1GiB\"\n\
+            "[node]\nname = \"{name}\"\n[storage]\ndata_dir = {:?}\nmap_size = \"1GiB\"\n\
              free_reserve = \"16MiB\"\nballast = \"0B\"\nlog_prealloc = \"1MiB\"\n[peer]\nlisten = \"{address}:8300\"\n\
              [http]\nlisten = [\"{address}:8500\"]\n[log]\nformat = \"json\"\n{config}",
-            node.data_dir, node.state_dir,
+            node.data_dir,
         );
         fs::write(&node.config, text).unwrap();
         node
@@ -297,16 +325,16 @@ fn config(dir: &Path, node: &Node, names: &[(String, IpAddr)], options: &Options
         Timing::Lan => "lan",
     };
     let mut text = format!(
-        "[node]\nname = \"{name}\"\n[storage]\ndata_dir = {:?}\nstate_dir = {:?}\n\
-         map_size = \"1GiB\"\nlog_prealloc = \"1MiB\"\nlog_prealloc_step = \"1MiB\"\n{}\n\
+        "[node]\nname = \"{name}\"\n[storage]\ndata_dir = {:?}\n\
+         map_size = \"1GiB\"\nlog_prealloc = \"1MiB\"\n{}\n\
          [raft]\ntiming = \"{timing}\"\n{}\n[http]\nlisten = [\"{address}:8500\"]\n{}\n[log]\nformat = \"json\"\n",
         node.data_dir,
-        node.state_dir,
         options.storage.unwrap_or("free_reserve = \"16MiB\"\nballast = \"0B\""),
         options.raft,
         options.http,
     );
     match &options.formation {
+        Formation::InitAndJoin => write!(text, "[peer]\nlisten = \"{address}:8300\"\n[cluster]\nform = \"init\"\n").unwrap(),
         Formation::Custom(lines) => write!(text, "[peer]\nlisten = \"{address}:8300\"\n[cluster]\n{lines}\n").unwrap(),
         Formation::StaticPeers if names.len() > 1 => write!(
             text,

@@ -63,12 +63,7 @@ pub(crate) fn joined_cluster_of(binary: &Path, options: Options) -> Cluster {
     let more = if let Formation::Custom(lines) = &options.formation { lines.as_str() } else { "" };
     let formation = Formation::Custom(format!("form = \"init\"\n{more}"));
     let cluster = Cluster::prepare(Options { formation, ..options });
-    for node in &cluster.nodes {
-        node.install(binary);
-        node.start();
-        node.wait_joinable();
-    }
-    form_and_join(&cluster.nodes);
-    cluster.wait_healthy();
+    cluster.nodes.iter().for_each(|node| node.install(binary));
+    cluster.init_and_join();
     cluster
 }

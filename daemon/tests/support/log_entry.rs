@@ -13,7 +13,6 @@ impl Node {
     pub(crate) fn append_to_log(&self, command: &[u8]) {
         let config = StorageConfig {
             data_dir: self.data_dir.clone(),
-            state_dir: self.state_dir.clone(),
             map_bytes_max: 1 << 30,
             prezero_bytes: 0,
             tail_bytes_max: 1 << 20,

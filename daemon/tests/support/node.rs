@@ -169,10 +169,8 @@ impl Node {
     /// Removes everything except the configuration.
     pub(crate) fn wipe(&self) {
         assert!(!self.is_running());
-        for dir in [&self.data_dir, &self.state_dir] {
-            if dir.exists() {
-                fs::remove_dir_all(dir).unwrap();
-            }
+        if self.data_dir.exists() {
+            fs::remove_dir_all(&self.data_dir).unwrap();
         }
     }
 

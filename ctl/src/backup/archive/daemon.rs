@@ -75,15 +75,11 @@ impl KonsuldRunner {
         command
     }
 
-    /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.
-    pub(crate) fn storage_directories(&self) -> Vec<PathBuf> {
-        let Ok(printed) = self.command(None).arg("--print-config").output() else { return Vec::new() };
-        if !printed.status.success() {
-            return Vec::new();
-        }
-        let Ok(config) = String::from_utf8_lossy(&printed.stdout).parse::<toml::Table>() else { return Vec::new() };
-        let directory = |key: &str| Some(PathBuf::from(config.get("storage")?.get(key)?.as_str()?));
-        ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
+    /// Returns the data directory in the configuration of this host, if that can be read.
+    pub(crate) fn data_dir(&self) -> Option<PathBuf> {
+        let printed = self.command(None).arg("--print-config").output().ok()?;
+        let config = String::from_utf8_lossy(&printed.stdout).parse::<toml::Table>().ok()?;
+        Some(config.get("storage")?.get("data_dir")?.as_str()?.into())
     }
 
     /// Returns `node.name` of this host's service, if it is set and can be read.

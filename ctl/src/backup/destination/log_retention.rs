@@ -241,8 +241,8 @@ async fn write_bundle(
     Ok(())
 }
 
-/// The directories in which the node of this host writes.
-static NODE_DIRECTORIES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| KonsuldRunner::default().storage_directories());
+/// The directory in which the node of this host writes.
+static DATA_DIR: LazyLock<Option<PathBuf>> = LazyLock::new(|| KonsuldRunner::default().data_dir());
 
 /// The space on the disk of a directory, which need not exist yet.
 struct DiskSpace {
@@ -253,18 +253,17 @@ struct DiskSpace {
 
 impl DiskSpace {
     /// Measures the free space and chooses the reserve. `bytes`: the size of the next file. The larger reserve, that for the node, applies
-    /// unless the file would use part of it and the node is known to write only to other disks.
+    /// unless the file would use part of it and the node is known to write only to another disk.
     fn of(dir: &Path, bytes: u64) -> anyhow::Result<Self> {
         let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
         let volume =
             Volume::of(existing).with_context(|| format!("ask for the free space of {}", existing.display()))?;
         let free_bytes = volume.free_bytes;
-        // Finding the node's directories runs `konsuld`, so it is left out while the larger reserve fits.
+        // Finding the node's directory runs `konsuld`, so it is left out while the larger reserve fits.
         if free_bytes >= bytes.saturating_add(NODE_RESERVE_BYTES) {
             return Ok(Self { free_bytes, reserve_bytes: NODE_RESERVE_BYTES });
         }
-        let is_apart_from_node =
-            !NODE_DIRECTORIES.is_empty() && NODE_DIRECTORIES.iter().all(|node_dir| volume.is_apart_from(node_dir));
+        let is_apart_from_node = DATA_DIR.as_ref().is_some_and(|data_dir| volume.is_apart_from(data_dir));
         let reserve_bytes = if is_apart_from_node { WORKING_RESERVE_BYTES } else { NODE_RESERVE_BYTES };
         Ok(Self { free_bytes, reserve_bytes })
     }

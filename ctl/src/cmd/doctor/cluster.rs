@@ -28,7 +28,7 @@ use x509_parser::pem::Pem;
 /// A larger difference is a wrong clock: the header has whole seconds, and the response takes time.
 const CLOCK_SKEW_WARNING: Duration = Duration::from_secs(3);
 const CLOCK_SKEW_CRITICAL: Duration = Duration::from_secs(60);
-const START_OR_UPGRADE_REMEDY: &str = "start these servers, or upgrade them if they run an older version";
+const START_REMEDY: &str = "start these servers";
 /// A service that restarted as often does not work.
 const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
 const DAY_S: i64 = 24 * 3600;
@@ -111,7 +111,7 @@ fn check_learner_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding>
     // Only root may look for the key, so an error does not mean that it is missing.
     if matches!(key.try_exists(), Ok(false)) {
         let found = "this learner lacks the key with which it could admit other hosts";
-        return Some(warning(CHECK_NAME, found, "start the leader, and upgrade it if its version is older"));
+        return Some(warning(CHECK_NAME, found, "start the leader"));
     }
     let newest = status.node.newest_write.as_deref().unwrap_or("an unknown time");
     Some(ok(
@@ -185,7 +185,8 @@ fn last_error(journal: &str) -> Option<&str> {
 fn explain_exit(code: Option<u8>, settings: &DaemonSettings) -> Option<Finding> {
     let (found, remedy) = match code? {
         2 => (
-            "the node stopped: its configuration is wrong, or another process uses one of its ports",
+            "the node stopped: its configuration is wrong, its data directory belongs to another user, or another process uses one \
+             of its ports",
             "systemctl status konsul names the reason; correct it, then systemctl start konsul".to_owned(),
         ),
         3 => {
@@ -326,7 +327,7 @@ fn check_versions(status: &ClusterStatus, others: &[UpgradeMember], installed: O
     }
     if !silent.is_empty() {
         let found = format!("{all}; {} did not answer", silent.join(", "));
-        return unknown(CHECK_NAME, found, START_OR_UPGRADE_REMEDY);
+        return unknown(CHECK_NAME, found, START_REMEDY);
     }
     ok(CHECK_NAME, all)
 }
@@ -355,7 +356,7 @@ fn check_clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
         ok(CHECK_NAME, "the clocks of all nodes agree with this host")
     } else {
         let found = format!("the clocks of the other nodes agree with this host; {} did not answer", silent.join(", "));
-        unknown(CHECK_NAME, found, START_OR_UPGRADE_REMEDY)
+        unknown(CHECK_NAME, found, START_REMEDY)
     }
 }
 

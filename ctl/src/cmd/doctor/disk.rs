@@ -6,7 +6,6 @@ use indicatif::HumanBytes;
 use rustix::fs::{Mode, OFlags, StatVfs};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -35,24 +34,7 @@ pub(super) fn check(settings: &DaemonSettings) -> Vec<Finding> {
     let data_dir = settings.data_dir();
     let directory = existing_ancestor(&data_dir);
     let reserve = settings.free_reserve_bytes();
-    let mut found = vec![
-        check_file_system(&data_dir, &directory),
-        check_free_space(&directory, "storage.data_dir", reserve),
-        check_flush_time(&directory),
-    ];
-    if let Some(state) = settings.state_dir().map(|dir| existing_ancestor(&dir))
-        && device_id(&state) != device_id(&directory)
-    {
-        // The node reserves at most a quarter of the file system of the state.
-        let quarter =
-            rustix::fs::statvfs(&state).map_or(u64::MAX, |found| found.f_blocks.saturating_mul(found.f_frsize) / 4);
-        found.push(check_free_space(&state, "storage.state_dir", reserve.min(quarter)));
-    }
-    found
-}
-
-fn device_id(dir: &Path) -> Option<u64> {
-    std::fs::metadata(dir).ok().map(|found| found.dev())
+    vec![check_file_system(&data_dir, &directory), check_free_space(&directory, reserve), check_flush_time(&directory)]
 }
 
 /// Returns the directory or, before the installation, its closest existing parent.
@@ -76,7 +58,7 @@ fn check_file_system(data_dir: &Path, directory: &Path) -> Finding {
     }
 }
 
-fn check_free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
+fn check_free_space(directory: &Path, reserve: u64) -> Finding {
     const CHECK_NAME: &str = "free space";
     let StatVfs { f_frsize, f_bavail, f_favail, f_files, .. } = match rustix::fs::statvfs(directory) {
         Ok(found) => found,
@@ -91,7 +73,7 @@ fn check_free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
             "delete files in this file system",
         );
     }
-    let remedy = format!("free some space, or put {setting} on a larger disk");
+    let remedy = "free some space, or put storage.data_dir on a larger disk";
     if free < reserve {
         let found =
             format!("{found}: less than storage.free_reserve, {}, so the node refuses writes", HumanBytes(reserve));

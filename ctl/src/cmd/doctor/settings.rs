@@ -118,11 +118,6 @@ impl DaemonSettings {
         }
     }
 
-    /// Returns the directory of the state, if it is not in the data directory.
-    pub(super) fn state_dir(&self) -> Option<PathBuf> {
-        self.get_str("storage", "state_dir").map(PathBuf::from)
-    }
-
     pub(super) fn free_reserve_bytes(&self) -> u64 {
         self.get_u64("storage", "free_reserve").unwrap_or(256 << 20)
     }

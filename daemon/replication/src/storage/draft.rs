@@ -5,7 +5,7 @@
 
 use super::generation::disown_state;
 use super::open_error::{OpenError, file_error};
-use super::recovery::{StorageConfig, lock_data_dir};
+use super::recovery::{STATE_DIR, StorageConfig, lock_data_dir};
 use crate::durable;
 use std::fs::{self, File};
 use std::io;
@@ -13,8 +13,6 @@ use std::path::{Path, PathBuf};
 
 const INCOMPLETE_DIR: &str = "restore.part";
 const COMPLETE_DIR: &str = "restore.done";
-/// The directory in the draft for what is not moved. The node rebuilds its state from the snapshot.
-const STATE_DIR: &str = "state";
 const LOCK_FILE: &str = "LOCK";
 
 /// The data of a node while it is written. No node starts in the data directory meanwhile. Dropping the draft deletes it.
@@ -38,14 +36,16 @@ impl DraftNode {
         self.data_dir.join(INCOMPLETE_DIR)
     }
 
-    /// Returns this configuration with the directories of the draft.
+    /// Returns this configuration with the directory of the draft.
     pub fn storage_config(&self, of_node: StorageConfig) -> StorageConfig {
-        StorageConfig { data_dir: self.dir(), state_dir: self.dir().join(STATE_DIR), ..of_node }
+        StorageConfig { data_dir: self.dir(), ..of_node }
     }
 
-    /// Makes the draft the data of the node. Its files must be durable and closed. An earlier node may have left a state in `state_dir`.
-    pub fn publish(self, state_dir: &Path) -> Result<(), OpenError> {
-        disown_state(state_dir).map_err(file_error("discard the state in", state_dir))?;
+    /// Makes the draft the data of the node. Its files must be durable and closed. The node rebuilds its state from the snapshot.
+    pub fn publish(self) -> Result<(), OpenError> {
+        // An earlier node may have left a state.
+        let state_dir = self.data_dir.join(STATE_DIR);
+        disown_state(&state_dir).map_err(file_error("discard the state in", &state_dir))?;
         let publish = || {
             fs::remove_dir_all(self.dir().join(STATE_DIR))?;
             durable::remove(&self.dir().join(LOCK_FILE)).map_err(io::Error::other)?;

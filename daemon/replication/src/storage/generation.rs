@@ -231,8 +231,7 @@ fn file_error(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Genera
 }
 
 impl GenerationManager {
-    /// Manages the generations below `dir`. That may be on tmpfs, which discards them when the machine stops. The state may grow to
-    /// `options.map_bytes_max`.
+    /// Manages the generations below `dir`. The state may grow to `options.map_bytes_max`.
     pub(super) fn new(dir: PathBuf, options: EnvOptions) -> Result<GenerationManager, GenerationError> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         made.map_err(file_error("make directory", &dir))?;

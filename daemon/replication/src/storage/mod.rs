@@ -28,7 +28,6 @@ pub mod snapshot;
 pub mod snapshot_file;
 mod space;
 mod state_machine;
-mod state_owner;
 mod waiting_node;
 
 pub use check_point::IndexedDigest;

@@ -19,8 +19,6 @@ pub enum OpenError {
     },
     #[error("data directory {path} is in use by another konsuld; stop that process, or set another `storage.data_dir`")]
     DataDirInUse { path: PathBuf },
-    #[error("state directory {path} is in use by another konsuld; set another `storage.state_dir`")]
-    StateDirInUse { path: PathBuf },
     #[error("open the log")]
     LmdbLogEnv {
         #[source]

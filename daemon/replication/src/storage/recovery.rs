@@ -7,13 +7,12 @@
 use super::check_point::CheckPointDigester;
 use super::env::EnvOptions;
 use super::fence::{FENCE_FILE, Fence};
-use super::generation::{DistrustReason, GenerationManager, StateGeneration, is_damage};
+use super::generation::{DistrustReason, GenerationManager, StateGeneration, disown_state, is_damage};
 use super::identity::Identity;
 use super::log::{self, LogConfig, LogStore, OpenedLog};
 use super::open_error::{OpenError, file_error};
 use super::snapshot::{self, SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::state_machine::{StateMachine, StateStore, position_of};
-use super::state_owner::disown_foreign_state;
 use crate::durable;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{LogId, SnapshotMeta};
@@ -29,13 +28,14 @@ use std::sync::Arc;
 /// A change can end all blocking queries at once, and each large list keeps a view until it is sent. A slot takes 64 bytes once it is used.
 const READERS_MAX: u32 = 128 << 10;
 
+/// The directory of the state in the data directory.
+pub(super) const STATE_DIR: &str = "state";
+
 /// The locations and limits of the storage.
 #[derive(Debug, Clone)]
 pub struct StorageConfig {
-    /// The directory of the log, the snapshots and the identity.
+    /// The directory of the log, the snapshots, the state and the identity.
     pub data_dir: PathBuf,
-    /// The directory of the state, which can be rebuilt and may be on tmpfs.
-    pub state_dir: PathBuf,
     /// Upper bound of each environment.
     pub map_bytes_max: usize,
     /// Bytes of the log that are written ahead of use, which is the size of two segments.
@@ -69,7 +69,7 @@ pub struct Storage {
     /// The directory of the state, if no descriptor of it was kept open.
     state_dir_for_fd_store: Option<PathBuf>,
     /// Held while the process lives, because two daemons with one directory would destroy it.
-    _locks: [File; 2],
+    _lock: File,
 }
 
 impl Storage {
@@ -89,13 +89,10 @@ impl Storage {
         let options =
             EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: READERS_MAX, syncs_each_commit: false };
         let state_failed = |source| OpenError::State { source };
-        let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
-        let state_lock = lock_state_dir(&config.state_dir)?;
-        disown_foreign_state(&config.data_dir, &config.state_dir, log.identity.is_some())
-            .map_err(file_error("check the owner of", &config.state_dir))?;
+        let generations = GenerationManager::new(config.state_dir(), options).map_err(state_failed)?;
+        discard_state_if_kept_elsewhere(config).map_err(file_error("discard the state in", &config.data_dir))?;
         let generations = generations.with_held_fds(config.held_state_dir_fds.clone());
-        let state_dir_for_fd_store =
-            (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());
+        let state_dir_for_fd_store = (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir());
         let opened =
             generations.full_disk_retrier().retry_startup_step(|| generations.open(metrics)).map_err(state_failed)?;
 
@@ -127,15 +124,7 @@ impl Storage {
             StateMachine::start(Arc::new(state)).map_err(file_error("start the apply thread of", &config.data_dir))?;
         let identity = log.identity;
         let fence = Fence::open(&config.data_dir).map_err(file_error("look for a fence in", &config.data_dir))?;
-        Ok(Storage {
-            log: log.store,
-            state,
-            identity,
-            startup_report,
-            fence,
-            state_dir_for_fd_store,
-            _locks: [lock, state_lock],
-        })
+        Ok(Storage { log: log.store, state, identity, startup_report, fence, state_dir_for_fd_store, _lock: lock })
     }
 
     /// Verifies the snapshot that is offered to followers, and sets damaged ones aside. Returns `false` if a new one has to be built. Until
@@ -162,7 +151,7 @@ impl Storage {
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.
     /// While the descriptor is open, the file system stays mounted.
-    pub fn state_dir_for_fd_store(&self) -> Option<io::Result<OwnedFd>> {
+    pub fn open_state_dir_for_fd_store(&self) -> Option<io::Result<OwnedFd>> {
         self.state_dir_for_fd_store.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
     }
 
@@ -180,7 +169,7 @@ impl Storage {
     pub fn quarantine(config: &StorageConfig, name: &str) -> Result<PathBuf, OpenError> {
         let aside = config.data_dir.join(name);
         durable::ensure_private_dir(&aside).map_err(file_error("make directory", &aside))?;
-        let state = &config.state_dir;
+        let state = &config.state_dir();
         if state.exists() {
             remove_contents(state).map_err(file_error("empty", state))?;
         }
@@ -205,6 +194,11 @@ impl Storage {
 }
 
 impl StorageConfig {
+    /// Returns the directory of the state, which can be rebuilt from the snapshot and the log.
+    pub fn state_dir(&self) -> PathBuf {
+        self.data_dir.join(STATE_DIR)
+    }
+
     fn log_config(&self) -> LogConfig {
         LogConfig {
             path: self.data_dir.join("raft"),
@@ -241,14 +235,15 @@ pub(super) fn lock_data_dir(data_dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Locks the directory of the state. Nodes with different data directories may have the same one by mistake.
-fn lock_state_dir(dir: &Path) -> Result<File, OpenError> {
-    let opened = File::open(dir).map_err(file_error("open", dir))?;
-    match rustix::fs::flock(&opened, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(opened),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::StateDirInUse { path: dir.to_owned() }),
-        Err(error) => Err(file_error("lock", dir)(error.into())),
+/// Discards the state in the data directory if 1.1.0 used one elsewhere, which it marked with a file. A state that is here nevertheless is
+/// older, and may even belong to another log. Without the file, 1.1.0 in turn discards its own state after a rollback.
+fn discard_state_if_kept_elsewhere(config: &StorageConfig) -> io::Result<()> {
+    let mark = config.data_dir.join("state-id");
+    if mark.try_exists()? {
+        disown_state(&config.state_dir())?;
+        durable::remove(&mark).map_err(io::Error::other)?;
     }
+    Ok(())
 }
 
 fn describe_distrust(why: &DistrustReason) -> String {

@@ -7,8 +7,6 @@
 //!
 //! A file system without free inodes is full, however many bytes are free, because segments of the log and snapshots are new files.
 //!
-//! The state may have a file system of its own. It is measured in the same way, because deletions need space there, too.
-//!
 //! Free pages inside the files count as free space: purging the log returns nothing to the disk, but afterwards the log needs no space from
 //! it.
 
@@ -30,8 +28,6 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 #[derive(Debug, Clone)]
 pub struct SpaceConfig {
     pub data_dir: PathBuf,
-    /// The directory of the state, which may be on another file system.
-    pub state_dir: PathBuf,
     /// The node accepts no writes that add data when less space than this is free.
     pub reserve_bytes: u64,
     /// Size of the ballast file, which is deleted when even the reserve is nearly used up; 0 = none.
@@ -114,24 +110,6 @@ struct FreeSpace {
     bytes: u64,
     /// The number of files that can still be created.
     inodes: u64,
-    /// The size of the file system.
-    total_bytes: u64,
-}
-
-/// The file systems of the node.
-#[derive(Debug, Clone, Copy)]
-struct FreeSpaceByDisk {
-    data: FreeSpace,
-    /// The one of the state, if it is another one.
-    state: Option<FreeSpace>,
-}
-
-/// The result of a measurement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SpaceAssessment {
-    level: SpaceLevel,
-    /// Whether only the file system of the state is short of space.
-    is_only_state_disk_low: bool,
 }
 
 /// The number of free inodes below which the node accepts no writes that add data, because log segments, snapshots and temporary files are
@@ -145,11 +123,9 @@ const REMEASURE_BYTES_MIN: u64 = 1 << 20;
 /// The number of times that an entry is written: to the log, then to the state.
 const COPIES_PER_ENTRY: u64 = 2;
 
-impl FreeSpaceByDisk {
-    /// Returns the free space below which writes that add data stop on the file system of the state. A tmpfs may be smaller than the
-    /// reserve of the disk.
-    fn state_disk_reserve(&self, reserve: u64) -> u64 {
-        self.state.map_or(reserve, |disk| reserve.min(disk.total_bytes / 4))
+impl StorageUsage {
+    fn is_waiting(&self) -> bool {
+        self.log_waits_for_space || self.state_waits_for_space
     }
 }
 
@@ -162,38 +138,22 @@ impl FreeSpace {
     }
 }
 
-/// The bytes that each file system lacks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct MissingBytes {
-    data: u64,
-    /// On the file system of the state, if it is another one.
-    state: u64,
-}
-
 impl RestoreDemand {
     fn staged_bytes(&self) -> u64 {
         self.staged.tree_bytes + self.staged.overflow_bytes
     }
 
-    /// Returns how many bytes each file system lacks for this restore. A restore writes the keys to the log, and stages them in the state.
+    /// Returns how many bytes the disk lacks for this restore. A restore writes the keys to the log, and stages them in the state.
     /// Before cluster version 7, it also copies them there (`copies`). Free space in the log does not count, because the log prepares new
     /// segments as fast as it fills them.
-    fn missing_bytes(&self, disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, copies: bool) -> MissingBytes {
+    fn missing_bytes(&self, disk: FreeSpace, files: &StorageUsage, reserve: u64, copies: bool) -> u64 {
         let reserve = if self.is_leader { reserve } else { 0 };
         let for_staging = self.staged_bytes().saturating_sub(files.state.free_bytes);
         let state_free_bytes = files.state.free_bytes.saturating_sub(self.staged_bytes());
         let for_copy = if copies { self.staged.file_growth(state_free_bytes) } else { 0 };
         // The copy may use the reserve, because the leader accepts its entry while the reserve is still free. So only the larger of the two
         // is needed.
-        let Some(state_disk) = disks.state else {
-            let needed = self.log_bytes + for_staging + for_copy.max(reserve);
-            return MissingBytes { data: needed.saturating_sub(disks.data.bytes), state: 0 };
-        };
-        let state_reserve = disks.state_disk_reserve(reserve).saturating_sub(state_free_bytes);
-        MissingBytes {
-            data: (self.log_bytes + reserve).saturating_sub(disks.data.bytes),
-            state: (for_staging + for_copy.max(state_reserve)).saturating_sub(state_disk.bytes),
-        }
+        (self.log_bytes + for_staging + for_copy.max(reserve)).saturating_sub(disk.bytes)
     }
 }
 
@@ -202,33 +162,24 @@ fn advice_to_free(missing_bytes: u64, dir: &Path) -> Option<String> {
     (missing_bytes > 0).then(|| format!("free more than {} MiB in {}", missing_bytes.div_ceil(1 << 20), dir.display()))
 }
 
-/// Returns the most severe level that applies, and the disk that causes it. `before` is the previous level: writes resume only with more
-/// free space than that at which they stopped.
-fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> SpaceAssessment {
-    let StorageUsage { log, state, state_bytes_max, log_waits_for_space, state_waits_for_space } = *files;
-    let of_data = |level| SpaceAssessment { level, is_only_state_disk_low: false };
-    let of_state = |level| SpaceAssessment { level, is_only_state_disk_low: true };
-    let FreeSpaceByDisk { data, state: state_disk } = *disks;
-    let state_reserve = disks.state_disk_reserve(reserve);
-    if log_waits_for_space || data.inodes < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
-        return of_data(SpaceLevel::DiskFull);
-    }
-    let free_for_state = state_disk.unwrap_or(data).bytes.saturating_add(state.free_bytes);
-    if state_waits_for_space || free_for_state < state_reserve / 16 {
-        return of_state(SpaceLevel::DiskFull);
+/// Returns the most severe level that applies. `before` is the previous level: writes resume only with more free space than that at which
+/// they stopped.
+fn assess_space(disk: FreeSpace, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> SpaceLevel {
+    let StorageUsage { log, state, state_bytes_max, .. } = *files;
+    let is_log_stuck = disk.inodes < INODES_CRITICAL || disk.bytes.saturating_add(log.free_bytes) < reserve / 8;
+    let is_state_stuck = disk.bytes.saturating_add(state.free_bytes) < reserve / 16;
+    if files.is_waiting() || is_log_stuck || is_state_stuck {
+        return SpaceLevel::DiskFull;
     }
     // Three quarters of the reserve may be free pages in the log's file; a snapshot needs the last quarter on the disk.
-    if data.is_low(log.free_bytes.min(reserve - reserve / 4), reserve, before) {
-        return of_data(SpaceLevel::DiskLow);
-    }
-    if state_disk.is_some_and(|disk| disk.is_low(state.free_bytes, state_reserve, before)) {
-        return of_state(SpaceLevel::DiskLow);
+    if disk.is_low(log.free_bytes.min(reserve - reserve / 4), reserve, before) {
+        return SpaceLevel::DiskLow;
     }
     let headroom = if before == SpaceLevel::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
     if state_bytes_max > 0 && state.used_bytes + headroom >= state_bytes_max {
-        return of_state(SpaceLevel::StateFull);
+        return SpaceLevel::StateFull;
     }
-    of_data(SpaceLevel::Enough)
+    SpaceLevel::Enough
 }
 
 impl SpaceMonitor {
@@ -264,27 +215,16 @@ impl SpaceMonitor {
         if self.is_short_of_space() { self.read_only_reason() } else { None }
     }
 
-    fn describe_shortage(&self, assessment: SpaceAssessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
-        let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
-        match assessment.level {
+    fn describe_shortage(&self, level: SpaceLevel, disk: FreeSpace, files: &StorageUsage) -> String {
+        match level {
             SpaceLevel::Enough => String::new(),
             SpaceLevel::StateFull => format!(
                 "the state is full: it has nearly reached `storage.map_size`, {} MiB; delete keys, or raise the limit on every node",
                 files.state_bytes_max >> 20
             ),
             SpaceLevel::DiskLow | SpaceLevel::DiskFull => {
-                let (dir, disk, reserve) = if assessment.is_only_state_disk_low {
-                    (state_dir, disks.state.unwrap_or(disks.data), disks.state_disk_reserve(*reserve_bytes))
-                } else {
-                    (data_dir, disks.data, *reserve_bytes)
-                };
-                let dir = dir.display();
-                let is_waiting = if assessment.is_only_state_disk_low {
-                    files.state_waits_for_space
-                } else {
-                    files.log_waits_for_space
-                };
-                if is_waiting {
+                let dir = self.config.data_dir.display();
+                if files.is_waiting() {
                     return format!(
                         "disk full or read-only: nothing can be written in {dir}; free some space. Writes resume by themselves"
                     );
@@ -297,7 +237,7 @@ impl SpaceMonitor {
                 }
                 format!(
                     "disk full: less than {} MiB free in {dir}; free some space. Writes resume by themselves",
-                    reserve >> 20
+                    self.config.reserve_bytes >> 20
                 )
             }
         }
@@ -328,25 +268,25 @@ impl SpaceMonitor {
     /// Returns what an operator has to do before one entry can add this many bytes to the file of the state, which may be more than the reserve.
     pub fn shortage_for_growth(&self, bytes: u64) -> Option<String> {
         // The regular measurement reports a failure.
-        let disk = free_space_of(&self.config.state_dir).ok()?;
-        advice_to_free(bytes.saturating_sub(disk.bytes), &self.config.state_dir)
+        let disk = free_space_of(&self.config.data_dir).ok()?;
+        advice_to_free(bytes.saturating_sub(disk.bytes), &self.config.data_dir)
     }
 
     /// Returns what an operator has to do before a restore can begin. `abandoned_bytes`: what an earlier restore has left staged, which
     /// counts as free. `copies`: whether the last step of the restore copies the keys.
     pub fn shortage_for_restore(&self, demand: &RestoreDemand, abandoned_bytes: u64, copies: bool) -> Option<String> {
-        let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
+        let SpaceConfig { data_dir, reserve_bytes, .. } = &self.config;
         // The regular measurement reports a failure.
-        let disks = self.measure_disks().ok()?;
+        let disk = free_space_of(data_dir).ok()?;
         let mut files = *lock(&self.last_usage);
         files.state.free_bytes += abandoned_bytes;
-        let missing = demand.missing_bytes(&disks, &files, *reserve_bytes, copies);
+        let missing = demand.missing_bytes(disk, &files, *reserve_bytes, copies);
         // The state must also stay within its size limit once the keys are staged.
         files.state.used_bytes = files.state.used_bytes.saturating_sub(abandoned_bytes) + demand.staged_bytes();
-        let is_state_full = assess_space(&disks, &files, 0, SpaceLevel::Enough).level == SpaceLevel::StateFull;
+        let is_state_full = assess_space(disk, &files, 0, SpaceLevel::Enough) == SpaceLevel::StateFull;
         let raise_limit = (demand.is_leader && is_state_full)
             .then(|| format!("raise `storage.map_size` well above {} MiB", files.state.used_bytes.div_ceil(1 << 20)));
-        let advice = [advice_to_free(missing.data, data_dir), advice_to_free(missing.state, state_dir), raise_limit];
+        let advice = [advice_to_free(missing, data_dir), raise_limit];
         advice.into_iter().flatten().reduce(|all, next| format!("{all} and {next}"))
     }
 
@@ -384,36 +324,33 @@ impl SpaceMonitor {
 
     /// Measures the free space, deletes or recreates the ballast file, and publishes the new level. Call this every half second.
     pub fn measure(&self, files: StorageUsage) -> io::Result<()> {
-        let disks = self.measure_disks()?;
-        let data_disk = disks.data;
+        let disk = free_space_of(&self.config.data_dir)?;
         let reserve = self.config.reserve_bytes;
         let before = self.level();
-        let assessment = assess_space(&disks, &files, reserve, before);
-        let level = assessment.level;
-        let is_waiting = files.log_waits_for_space || files.state_waits_for_space;
-        if is_waiting || data_disk.bytes < reserve / 8 || data_disk.inodes < INODES_CRITICAL {
+        let level = assess_space(disk, &files, reserve, before);
+        let is_waiting = files.is_waiting();
+        if is_waiting || disk.bytes < reserve / 8 || disk.inodes < INODES_CRITICAL {
             self.release_ballast()?;
-        } else if level < SpaceLevel::DiskLow && data_disk.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
+        } else if level < SpaceLevel::DiskLow && disk.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
             self.ensure_ballast();
         }
         *lock(&self.last_usage) = files;
         if level != SpaceLevel::Enough {
-            *lock(&self.level_reason) = self.describe_shortage(assessment, &disks, &files);
+            *lock(&self.level_reason) = self.describe_shortage(level, disk, &files);
         }
         self.bytes_since_measurement.store(0, Ordering::Relaxed);
         self.level.store(level.to_byte(), Ordering::Relaxed);
         self.is_exhausted.store(before >= SpaceLevel::DiskFull && level >= SpaceLevel::DiskFull, Ordering::Relaxed);
-        self.metrics.free_bytes.set(data_disk.bytes);
+        self.metrics.free_bytes.set(disk.bytes);
         self.metrics.read_only.set(u64::from(level != SpaceLevel::Enough));
-        let short_disk = if assessment.is_only_state_disk_low { disks.state.unwrap_or(data_disk) } else { data_disk };
         // A write that waits although its disk has space is refused for another reason, such as a quota or a read-only mount.
-        self.is_unwritable.store(is_waiting && !short_disk.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
-        self.log_level_change(before, level, short_disk);
+        self.is_unwritable.store(is_waiting && !disk.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
+        self.log_level_change(before, level, disk);
         Ok(())
     }
 
     fn log_level_change(&self, before: SpaceLevel, now: SpaceLevel, free: FreeSpace) {
-        let FreeSpace { bytes: free_bytes, inodes: free_inodes, .. } = free;
+        let FreeSpace { bytes: free_bytes, inodes: free_inodes } = free;
         let why = lock(&self.level_reason).clone();
         match (before >= SpaceLevel::DiskLow, now >= SpaceLevel::DiskLow) {
             (false, true) => {
@@ -433,15 +370,6 @@ impl SpaceMonitor {
             (_, SpaceLevel::StateFull) if before != now => tracing::error!("{why}"),
             _ => {}
         }
-    }
-
-    fn measure_disks(&self) -> io::Result<FreeSpaceByDisk> {
-        let SpaceConfig { data_dir, state_dir, .. } = &self.config;
-        let has_own_disk = rustix::fs::stat(state_dir)?.st_dev != rustix::fs::stat(data_dir)?.st_dev;
-        Ok(FreeSpaceByDisk {
-            data: free_space_of(data_dir)?,
-            state: if has_own_disk { Some(free_space_of(state_dir)?) } else { None },
-        })
     }
 
     fn ballast_path(&self) -> PathBuf {
@@ -479,7 +407,7 @@ fn free_space_of(dir: &Path) -> io::Result<FreeSpace> {
     // Some file systems do not report their size, and some have no fixed number of inodes.
     let bytes = |blocks: u64| if stat.f_blocks == 0 { u64::MAX } else { blocks * stat.f_frsize };
     let inodes = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
-    Ok(FreeSpace { bytes: bytes(stat.f_bavail), inodes, total_bytes: bytes(stat.f_blocks) })
+    Ok(FreeSpace { bytes: bytes(stat.f_bavail), inodes })
 }
 
 fn create_ballast(path: &Path, bytes: u64) -> io::Result<()> {

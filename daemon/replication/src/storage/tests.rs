@@ -11,7 +11,6 @@ use std::path::Path;
 fn config(dir: &Path) -> StorageConfig {
     StorageConfig {
         data_dir: dir.to_owned(),
-        state_dir: dir.join("state"),
         map_bytes_max: 1 << 30,
         prezero_bytes: 0,
         tail_bytes_max: 1 << 20,
@@ -64,16 +63,29 @@ async fn the_state_has_a_view_for_the_token_of_each_host() {
     storage.close().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_is_discarded_once_if_the_node_has_since_kept_one_elsewhere() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mark, in_state) = (dir.path().join("state-id"), dir.path().join("state/gen-1/outdated"));
+    open(dir.path()).close().await.unwrap();
+    fs::write(&mark, "").unwrap();
+    for is_kept in [false, true] {
+        fs::write(&in_state, "").unwrap();
+        open(dir.path()).close().await.unwrap();
+        assert_eq!((in_state.exists(), mark.exists()), (is_kept, false));
+    }
+}
+
 /// The directory of the state may be a mount point, which cannot be removed.
 #[test]
 fn a_quarantine_empties_the_directory_of_the_state_and_keeps_it() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     for name in ["gen-1", "lost+found"] {
-        fs::create_dir_all(config.state_dir.join(name)).unwrap();
+        fs::create_dir_all(config.state_dir().join(name)).unwrap();
     }
-    fs::write(config.state_dir.join("TRUST"), "").unwrap();
+    fs::write(config.state_dir().join("TRUST"), "").unwrap();
     Storage::quarantine(&config, "aside").unwrap();
-    let left: Vec<_> = fs::read_dir(&config.state_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(&config.state_dir()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left, ["lost+found"]);
 }

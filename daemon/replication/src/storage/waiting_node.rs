@@ -19,7 +19,7 @@ pub fn discard_unused_storage(config: &StorageConfig) -> Result<File, OpenError>
     let was_only_waiting = std::fs::read_dir(&log).is_ok_and(|mut files| files.next().is_none());
     if was_only_waiting {
         // The directory of the log is removed last, so that the next start completes what a crash interrupted.
-        for path in [&config.state_dir, &data_dir.join("snap"), &data_dir.join("ballast"), &log] {
+        for path in [&config.state_dir(), &data_dir.join("snap"), &data_dir.join("ballast"), &log] {
             remove(path).map_err(file_error("remove", path))?;
         }
         tracing::info!("the unused storage of this host was deleted, because the host is not a member");
@@ -45,7 +45,6 @@ mod tests {
     fn config(data_dir: &Path) -> StorageConfig {
         StorageConfig {
             data_dir: data_dir.to_owned(),
-            state_dir: data_dir.join("state"),
             map_bytes_max: 1 << 30,
             prezero_bytes: 0,
             tail_bytes_max: 1 << 20,

@@ -51,7 +51,7 @@ fn load_config(args: &Args) -> CommandResult<Config> {
 fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     // Inspecting a log creates a lock file. If the disk comes from another host, its owner may not exist here; root then continues
     // as root.
-    drop(switch_to_dir_owner(dir, None));
+    drop(switch_to_dir_owner(dir));
     let left_behind = storage::recovery_exclusion_reason(dir)
         .map_err(|error| command_failure("read why the cluster continued without this node", &error))?;
     Ok(StoppedNode { left_behind, ..describe_stopped_node(&inspect_node(dir)?, dir) })
@@ -85,7 +85,7 @@ fn log_position(id: Option<LogId>) -> LogPosition {
 /// log entry at the time of planning: if it has changed, the node ran in between.
 fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<RecoverResponse> {
     let dir = &config.storage.data_dir;
-    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(dir)?;
     let node = inspect_node(dir)?;
     if let Some(damage) = node.damage {
         return Err(CommandError::damaged(format!(

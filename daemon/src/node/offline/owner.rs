@@ -5,19 +5,20 @@
 //! interruption leaves no files of root behind, and root does not follow symbolic links that the owner created.
 
 use super::{CommandError, CommandResult, command_failure};
+use crate::node::data_dir::ensure_own_data_dir;
 use rustix::fs::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Switches this process to the owner of `data_dir`, if it runs as root and the directory belongs to another user. Files that only
-/// root can read have to be open before. `state_dir` may be on a file system that is empty after a boot, so it is created for the
-/// owner. If an error is returned, the process still runs as root.
+/// root can read have to be open before. Other users cannot switch, and are refused. If an error is returned, the process still
+/// runs as the same user.
 ///
 /// Must be called before other threads are started, because they inherit the user.
-pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> CommandResult<()> {
+pub(super) fn switch_to_dir_owner(data_dir: &Path) -> CommandResult<()> {
     let inspect_failure = |error: &io::Error| command_failure(format!("look at {}", data_dir.display()), error);
     let (uid, gid) = match fs::metadata(data_dir) {
         Ok(metadata) => (metadata.uid(), metadata.gid()),
@@ -26,11 +27,7 @@ pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> 
         Err(error) => return Err(inspect_failure(&error)),
     };
     if !rustix::process::geteuid().is_root() || uid == 0 {
-        return Ok(());
-    }
-    if let Some(dir) = state_dir {
-        create_dir_owned_by(dir, uid, gid)
-            .map_err(|error| command_failure(format!("make {}", dir.display()), &error))?;
+        return ensure_own_data_dir(data_dir).map_err(CommandError::refused);
     }
     let dir = data_dir.display();
     become_user(uid, gid).map_err(|error| {
@@ -46,18 +43,6 @@ pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> 
         )));
     }
     Ok(())
-}
-
-/// Creates the directory and its missing parents, with this owner.
-fn create_dir_owned_by(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
-    if dir.exists() {
-        return Ok(());
-    }
-    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        create_dir_owned_by(parent, uid, gid)?;
-    }
-    DirBuilder::new().mode(0o700).create(dir)?;
-    lchown(dir, Some(uid), Some(gid))
 }
 
 fn become_user(uid: u32, gid: u32) -> io::Result<()> {

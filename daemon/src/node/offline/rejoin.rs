@@ -62,7 +62,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     // The leader connects to this port before it admits the node. Possibly only root can open it. A failure is reported after the checks
     // of the data.
     let bind_result = TcpListener::bind(peer_listen);
-    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(dir)?;
     // After an earlier attempt, the data may be set aside already.
     let is_data_set_aside = storage::member_identity(dir).is_none() && matches!(rejoin::load_token(dir), Ok(Some(_)));
     // The inspection fails while the node runs.

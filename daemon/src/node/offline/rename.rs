@@ -30,7 +30,7 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome
             "{name:?} is not a valid node name: 1 to 63 letters, digits, '-', '_' and '.'"
         )));
     }
-    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(dir)?;
     let node = inspect_node(dir)?;
     if let Some(damage) = node.damage {
         return Err(CommandError::damaged(format!("the data in {} is damaged: {damage}", dir.display())));

@@ -50,7 +50,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     // Before the user is switched, because possibly only root can read the archive and the certificates.
     let mut archive = open(path)?;
     require_lost_majority(config, &archive.header)?;
-    switch_to_dir_owner(data_dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(data_dir)?;
     durable::create_dir_all(data_dir)
         .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;
     let draft = DraftNode::begin(data_dir).map_err(|error| CommandError::refused(chain(&error)))?;
@@ -76,7 +76,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     let installed = install_state(config, &draft, restored.store(), header, epoch, row);
     let ReindexOutcome { node_id, last_index } =
         installed.map_err(|error| CommandError::failed(format!("{}; nothing was changed", chain(&error))))?;
-    draft.publish(&config.storage.state_dir).map_err(|error| CommandError::failed(chain(&error)))?;
+    draft.publish().map_err(|error| CommandError::failed(chain(&error)))?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
     let index = last_index.get();
     Ok(OfflineRestoreResponse { archive: archive.info(), cluster_id, epoch, name, node_id, index, tokens, datacenter })

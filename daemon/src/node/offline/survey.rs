@@ -43,7 +43,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     // Possibly only root can read these files. An error of the transport counts only if there are members to ask.
     let transport = build::peer_transport(&config, true).and_then(|transport| require_certificate(transport, &dir));
     let lacks_sealing_key = has_cluster_cert && !has_sealing_key(&config)?;
-    drop(switch_to_dir_owner(&dir, None));
+    drop(switch_to_dir_owner(&dir));
     let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
         let dir = dir.display();
         let why = format!("{dir} does not belong to a member of a cluster; nothing was changed. Run this on a server");

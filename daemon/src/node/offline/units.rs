@@ -10,7 +10,6 @@ use crate::systemd::is_enabled;
 use crate::telemetry::{self, chain};
 use rustix::fs::Mode;
 use rustix::process::umask;
-use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -178,24 +177,15 @@ fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String
 /// Returns the drop-in of the daemon's service. `credentials`: the lines that load encrypted credentials.
 fn service_text(config: &Config, credentials: &str) -> String {
     let data_dir = &config.storage.data_dir;
-    let state_dir = &config.storage.state_dir;
     let mut service = credentials.to_owned();
     if config.agent.scripts != ScriptChecks::Off {
         service.push_str(SCRIPT_SANDBOX_OPTIONS);
     }
-    let mut mounts = String::new();
-    for dir in [data_dir, state_dir].into_iter().filter(|dir| !dir.starts_with(DEFAULT_DATA_DIR)) {
-        // With `-`, systemd ignores a missing state directory. Without it, even the command that creates the directory would fail.
-        let if_exists = if dir == state_dir { "-" } else { "" };
-        writeln!(service, "ReadWritePaths={if_exists}{}", quote_path(dir)).expect("a String takes everything");
-        writeln!(mounts, "RequiresMountsFor={}", quote_path(dir)).expect("a String takes everything");
+    if data_dir.starts_with(DEFAULT_DATA_DIR) {
+        return format!("[Service]\n{service}");
     }
-    let is_state_dir_separate = !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR);
-    if is_state_dir_separate {
-        let [state_dir, data_dir] = [state_dir, data_dir].map(|dir| quote_path(dir).replace('$', "$$"));
-        service.push_str(&format!("ExecStartPre=-+/usr/libexec/konsul/create-state-dir {state_dir} {data_dir}\n"));
-    }
-    if mounts.is_empty() { format!("[Service]\n{service}") } else { format!("[Unit]\n{mounts}[Service]\n{service}") }
+    let data_dir = quote_path(data_dir);
+    format!("[Unit]\nRequiresMountsFor={data_dir}\n[Service]\n{service}ReadWritePaths={data_dir}\n")
 }
 
 /// Returns the name and the drop-in of each socket, and of each service beside the daemon.
@@ -337,12 +327,10 @@ mod tests {
 
     #[test]
     fn the_service_unit_waits_for_a_custom_data_directory_and_may_write_to_it() {
-        let flags = ["--data-dir", "/srv/a b%", "--set", "storage.state_dir=/run/konsuld/state"];
+        let flags = ["--data-dir", "/srv/a b%"];
         let service = drop_in_of_unit(&drop_ins_for_flags(&flags, &default_host()), "konsul.service").to_owned();
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/srv/a b%%\"\n"), "{service}");
-        assert!(service.contains("ReadWritePaths=-\"/run/konsuld/state\"\n"), "{service}");
-        assert!(service.contains("/create-state-dir \"/run/konsuld/state\" \"/srv/a b%%\"\n"), "{service}");
         let usual = drop_in_of_unit(&drop_ins_for_flags(&[], &default_host()), "konsul.service").to_owned();
         assert!(usual.ends_with(".\n[Service]\n"), "{usual}");
     }

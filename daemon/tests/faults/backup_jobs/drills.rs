@@ -25,7 +25,7 @@ pub(super) fn files_of_epoch(host: &Host<'_>, epoch: u32, part: &str) -> BTreeSe
 
 #[test]
 fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() {
-    let [original, copy] = [(); 2].map(|()| Cluster::start(1));
+    let [original, copy] = [(); 2].map(|()| Cluster::start_static(1));
     let production = Host::new(&original, &original.nodes[0], "");
     let drill = Host { node: &copy.nodes[0], dir: production.dir.clone() };
     run_jobs(&production, 2);
@@ -74,8 +74,8 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
 }
 
 #[test]
-fn a_state_outside_the_data_directory_is_not_used_with_restored_exchanged_or_empty_data() {
-    let cluster = Cluster::start(1);
+fn a_node_has_the_keys_of_its_restored_exchanged_or_emptied_data_directory() {
+    let cluster = Cluster::start_static(1);
     let node = &cluster.nodes[0];
     let archive = cluster.dir.join("backup.kbs").display().to_string();
     put(node, "key", "archived");
@@ -116,7 +116,7 @@ fn a_state_outside_the_data_directory_is_not_used_with_restored_exchanged_or_emp
 
 #[test]
 fn a_restore_on_an_empty_host_stops_no_working_majority() {
-    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::static_peers() });
     let ([n1, _, n3], [spare]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
     let archive = cluster.dir.join("backup.kbs").display().to_string();
     konsulctl::run_ok(n1, &format!("snapshot save {archive}"));

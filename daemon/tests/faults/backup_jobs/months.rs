@@ -108,7 +108,7 @@ fn days_of(files: impl IntoIterator<Item = String>) -> BTreeSet<usize> {
 #[test]
 #[ignore = "simulates a month; scripts/test recoveries runs it"]
 fn a_drill_that_saves_to_the_same_destination_for_a_month_costs_no_archive_and_hides_no_damage() {
-    let [original, copy] = [(); 2].map(|()| Cluster::prepare(Options { nodes: 1, ..Options::default() }));
+    let [original, copy] = [(); 2].map(|()| Cluster::prepare(Options { nodes: 1, ..Options::static_peers() }));
     let calendar = Calendar::start(&[&original, &copy]);
     let production = Host::new(&original, &original.nodes[0], "");
     let drill = Host { node: &copy.nodes[0], dir: production.dir.clone() };
@@ -194,7 +194,7 @@ fn local_disks_cause_no_failure_and_keep_each_day_restorable_while_servers_and_l
     }
     // The log is short, so that a server which leads again cannot continue the one on its disk.
     let raft = "snapshot_entries = 20\nkeep_entries = 20";
-    let cluster = Cluster::prepare(Options { nodes: 3, raft, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 3, raft, ..Options::static_peers() });
     let calendar = Calendar::start(&[&cluster]);
     let hosts: Vec<Host<'_>> = cluster.nodes.iter().map(|node| Host::new(&cluster, node, "")).collect();
     for host in &hosts {

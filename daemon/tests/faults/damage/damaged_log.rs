@@ -95,7 +95,7 @@ fn two_damaged_servers_of_three_keep_their_data() {
 
 #[test]
 fn static_peers_that_are_all_damaged_form_no_empty_cluster() {
-    keeps_its_data(&Cluster::start(3), 3);
+    keeps_its_data(&Cluster::start_static(3), 3);
 }
 
 #[test]

@@ -21,16 +21,13 @@ fn copy(from: &Path, to: &Path) {
 /// Saves the disk content of a stopped node.
 fn save(cluster: &Cluster, node: &Node) -> PathBuf {
     let saved = cluster.dir.join(format!("{}.saved", node.name));
-    std::fs::create_dir(&saved).unwrap();
-    copy(&node.data_dir, &saved.join("data"));
-    copy(&node.state_dir, &saved.join("state"));
+    copy(&node.data_dir, &saved);
     saved
 }
 
 fn restore_disk(node: &Node, saved: &Path) {
     node.wipe();
-    copy(&saved.join("data"), &node.data_dir);
-    copy(&saved.join("state"), &node.state_dir);
+    copy(saved, &node.data_dir);
     std::fs::remove_dir_all(saved).unwrap();
 }
 
@@ -146,7 +143,7 @@ fn one_of_two_voters_with_a_restored_disk_catches_up_without_rejoining() {
 
 #[test]
 fn one_of_three_voters_rejoins_under_a_new_id_even_if_its_restored_disk_lists_only_two() {
-    let cluster = Cluster::with(Options { nodes: 2, spare: 1, raft: RAFT_CONFIG, ..Options::default() });
+    let cluster = Cluster::with(Options { nodes: 2, spare: 1, raft: RAFT_CONFIG, ..Options::static_peers() });
     let node = &cluster.nodes[cluster.followers()[0]];
     let before = id(node);
     lose_progress(&cluster, node, "k", || {

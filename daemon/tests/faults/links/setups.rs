@@ -14,7 +14,7 @@ use konsuld::upstream::{Upstream, build_request};
 use serde_json::json;
 
 fn with_static_peers(http: &'static str) -> Cluster {
-    Cluster::with(Options { nodes: 2, http, ..Options::default() })
+    Cluster::with(Options { nodes: 2, http, ..Options::static_peers() })
 }
 
 fn rename(cluster: &Cluster, datacenter: &mut Datacenter<'_>, name: &'static str) {

@@ -82,7 +82,7 @@ fn damages(host: &Node, ca: &CompanyCa, is_server: bool) -> Vec<(PathBuf, Damage
         (file("toml"), Content(format!("mistyped = 1\n{config}")), false),
         (file("toml"), Unreadable, false),
         (file("toml"), Content(config.replace(&format!("name = {:?}", host.name), "name = \"n7\"")), !is_server),
-        (file("toml"), Content(config.replace("state_dir = \"", "state_dir = \"/usr")), !is_server),
+        (file("toml"), Content(config.replace("data_dir = \"", "data_dir = \"/usr")), false),
         (file("toml"), Content(config.replace(&format!("{}:8501", host.http.ip()), "192.0.2.1:8501")), false),
         (file("key"), Unreadable, false),
         (file("key"), Content(ca.read("issuing.key")), false),

@@ -262,7 +262,7 @@ fn with_files_and_static_peers_no_operation_stops_clients_or_admits_an_outsider(
 #[ignore = "a variation that takes long; scripts/test recoveries runs it"]
 fn a_tenant_signs_again_after_a_restore_on_an_empty_host() {
     for nodes in [1, 2] {
-        let cluster = Cluster::start(nodes);
+        let cluster = Cluster::start_static(nodes);
         let (server, archive) = (&cluster.nodes[0], cluster.dir.join("backup.kbs").display().to_string());
         if nodes > 1 {
             agents::token_of(server);

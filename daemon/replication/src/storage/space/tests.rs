@@ -12,29 +12,7 @@ fn storage_usage(log_free: u64, state_free: u64, state_used: u64) -> StorageUsag
 }
 
 fn disk_of(free_mib: u64, inodes: u64) -> FreeSpace {
-    FreeSpace { bytes: free_mib * MIB, inodes, total_bytes: 800 * MIB }
-}
-
-#[test]
-fn a_state_on_a_disk_of_its_own_needs_a_reserve_there() {
-    use SpaceLevel::{DiskFull, DiskLow, Enough};
-    // Columns: MiB free on the disk of the state, which has 800 MiB; MiB free in the state; level before and after. The reserve of the
-    // disk is 256 MiB, so that of the state is 200 MiB.
-    let table = [
-        (200, 0, Enough, Enough),
-        (199, 0, Enough, DiskLow),
-        (199, 0, DiskLow, DiskLow),
-        // The keys were deleted.
-        (100, 150, DiskLow, Enough),
-        (5, 8, DiskLow, DiskLow),
-        (5, 7, DiskLow, DiskFull),
-    ];
-    for (free, inside, before, level) in table {
-        let disks = FreeSpaceByDisk { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
-        let expected = SpaceAssessment { level, is_only_state_disk_low: level != Enough };
-        let judged = assess_space(&disks, &storage_usage(0, inside, 0), 256 * MIB, before);
-        assert_eq!(judged, expected, "{free} MiB, {inside} inside, before {before:?}");
-    }
+    FreeSpace { bytes: free_mib * MIB, inodes }
 }
 
 #[test]
@@ -60,12 +38,8 @@ fn the_space_level_depends_on_free_disk_space_file_usage_and_the_previous_level(
         (250, storage_usage(0, 0, 993), StateFull, DiskLow),
     ];
     for (disk, files, before, now) in table {
-        let disks = FreeSpaceByDisk { data: disk_of(disk, u64::MAX), state: None };
-        assert_eq!(
-            assess_space(&disks, &files, 256 * MIB, before).level,
-            now,
-            "{disk} MiB, {files:?}, before {before:?}"
-        );
+        let free = disk_of(disk, u64::MAX);
+        assert_eq!(assess_space(free, &files, 256 * MIB, before), now, "{disk} MiB, {files:?}, before {before:?}");
     }
 }
 
@@ -80,9 +54,9 @@ fn a_file_system_without_free_inodes_counts_as_a_full_disk() {
         (7, Enough, DiskFull),
     ];
     for (inodes, before, now) in table {
-        let disks = FreeSpaceByDisk { data: disk_of(4000, inodes), state: None };
+        let free = disk_of(4000, inodes);
         assert_eq!(
-            assess_space(&disks, &storage_usage(0, 0, 0), 256 * MIB, before).level,
+            assess_space(free, &storage_usage(0, 0, 0), 256 * MIB, before),
             now,
             "{inodes} inodes, before {before:?}"
         );
@@ -105,9 +79,7 @@ fn a_disk_is_exhausted_after_two_measurements_without_space_for_the_log() {
 }
 
 fn space(dir: &Path, reserve_bytes: u64) -> SpaceMonitor {
-    let (data_dir, state_dir) = (dir.to_owned(), dir.join("state"));
-    std::fs::create_dir_all(&state_dir).unwrap();
-    let config = SpaceConfig { data_dir, state_dir, reserve_bytes, ballast_bytes: MIB };
+    let config = SpaceConfig { data_dir: dir.to_owned(), reserve_bytes, ballast_bytes: MIB };
     SpaceMonitor::open(config, StorageMetrics::default()).unwrap()
 }
 
@@ -129,9 +101,9 @@ fn the_disk_counts_as_full_while_a_write_waits_for_space() {
     let dir = tempfile::tempdir().unwrap();
     let space = space(dir.path(), 0);
     space.measure(StorageUsage { log_waits_for_space: true, ..StorageUsage::default() }).unwrap();
-    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| !why.contains("/state;")));
+    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| why.contains("nothing can be written")));
     space.measure(StorageUsage { state_waits_for_space: true, ..StorageUsage::default() }).unwrap();
-    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| why.contains("/state;")));
+    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| why.contains("nothing can be written")));
     space.measure(StorageUsage::default()).unwrap();
     assert_eq!(space.read_only_reason(), None);
 }
@@ -173,28 +145,23 @@ fn restore_demand(is_leader: bool) -> RestoreDemand {
 
 #[test]
 fn a_restore_needs_space_for_the_log_the_staged_keys_and_either_their_copy_or_the_leaders_reserve() {
-    // Columns: whether the node leads; MiB free on the disks of the data and the state; free space in the files; MiB missing on both disks.
-    // The reserve is 256 MiB, and 200 MiB on a disk of the state.
+    // Columns: whether the node leads; MiB free on the disk; free space in the files; MiB missing. The reserve is 256 MiB.
     let table = [
-        (true, 476, None, storage_usage(0, 0, 0), [0, 0]),
-        (true, 400, None, storage_usage(0, 0, 0), [76, 0]),
-        (false, 340, None, storage_usage(0, 0, 0), [0, 0]),
-        (false, 300, None, storage_usage(0, 0, 0), [40, 0]),
-        (true, 400, None, storage_usage(60, 0, 0), [76, 0]),
+        (true, 476, storage_usage(0, 0, 0), 0),
+        (true, 400, storage_usage(0, 0, 0), 76),
+        (false, 340, storage_usage(0, 0, 0), 0),
+        (false, 300, storage_usage(0, 0, 0), 40),
+        (true, 400, storage_usage(60, 0, 0), 76),
         // An earlier restore has left free pages.
-        (true, 300, None, storage_usage(0, 240, 0), [56, 0]),
-        (false, 100, None, storage_usage(0, 240, 0), [0, 0]),
-        (true, 300, Some(300), storage_usage(0, 0, 0), [56, 20]),
-        (false, 300, Some(200), storage_usage(0, 0, 0), [0, 40]),
+        (true, 300, storage_usage(0, 240, 0), 56),
+        (false, 100, storage_usage(0, 240, 0), 0),
     ];
-    for (is_leader, data_mib, state_mib, files, [data, state]) in table {
-        let disks = FreeSpaceByDisk { data: disk_of(data_mib, 99), state: state_mib.map(|free| disk_of(free, 99)) };
-        let missing = restore_demand(is_leader).missing_bytes(&disks, &files, 256 * MIB, true);
-        assert_eq!(missing, MissingBytes { data: data * MIB, state: state * MIB }, "{is_leader} {disks:?} {files:?}");
+    for (is_leader, free_mib, files, missing_mib) in table {
+        let missing = restore_demand(is_leader).missing_bytes(disk_of(free_mib, 99), &files, 256 * MIB, true);
+        assert_eq!(missing, missing_mib * MIB, "{is_leader} {free_mib} {files:?}");
     }
-    let disks = FreeSpaceByDisk { data: disk_of(200, 99), state: None };
-    let without_copy = restore_demand(false).missing_bytes(&disks, &storage_usage(0, 0, 0), 256 * MIB, false);
-    assert_eq!(without_copy, MissingBytes { data: 20 * MIB, state: 0 });
+    let without_copy = restore_demand(false).missing_bytes(disk_of(200, 99), &storage_usage(0, 0, 0), 256 * MIB, false);
+    assert_eq!(without_copy, 20 * MIB);
 }
 
 #[test]
