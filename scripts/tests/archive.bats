@@ -44,16 +44,16 @@ is_back() {
   "$root/scripts/backup" --to "$kept"
   lost=$(cluster_id)
   wiped_and_formed_anew
-  run "$root/scripts/restore" --from "$kept" --yes-i-am "$(cluster_id)"
-  echo "$output"
-  [ "$status" -eq 3 ]
-  [[ $output == *"$kept contains no archive of cluster $(cluster_id); specify one"* ]]
-  archive=$(ctl --json snapshot list "$kept" | jq -r --arg id "$lost" '.[] | select(.cluster_id == $id).file')
-  run "$root/scripts/restore" --from "$kept" --yes-i-am "$(cluster_id)" "$archive"
+  run "$root/scripts/restore" "$kept" --cluster "$(cluster_id)"
   echo "$output"
   [ "$status" -eq 3 ]
   [[ $output == *"--allow-cluster-change"* ]]
-  "$root/scripts/restore" --from "$kept" --yes-i-am "$(cluster_id)" --allow-cluster-change "$archive"
+  archive=$(ctl --json snapshot list "$kept" | jq -r --arg id "$lost" '.[] | select(.cluster_id == $id).file')
+  run "$root/scripts/restore" --cluster "$(cluster_id)" "$archive"
+  echo "$output"
+  [ "$status" -eq 3 ]
+  [[ $output == *"--allow-cluster-change"* ]]
+  "$root/scripts/restore" --cluster "$(cluster_id)" --allow-cluster-change "$archive"
   is_back
   # One host cannot continue alone, because the certificate authority in the archive is lost.
   sed "s:$STAGING_DIR/n1/data:$BATS_TEST_TMPDIR/empty:" "$STAGING_DIR/n1.toml" >"$BATS_TEST_TMPDIR/n1.toml"
@@ -95,12 +95,13 @@ start_s3() {
   [[ $archive == s3://backups/konsul/*.kbs.age ]]
   # The nodes continue after this test, so they must not inherit its file descriptors.
   wiped_and_formed_anew 4>&-
-  run "$root/scripts/restore" --from s3://backups/konsul --yes-i-am "$(cluster_id)" --allow-cluster-change "$archive"
+  run "$root/scripts/restore" --backup-to s3://backups/konsul --cluster "$(cluster_id)" --allow-cluster-change "$archive"
   echo "$output"
   [ "$status" -ne 0 ]
   [[ $output == *"--identity"* ]]
-  "$root/scripts/restore" --from s3://backups/konsul --identity "$BATS_TEST_TMPDIR/key" --recipient "$recipient" \
-    --yes-i-am "$(cluster_id)" --allow-cluster-change "$archive"
+  ctl kv put replaced 1
+  "$root/scripts/restore" --backup-to s3://backups/konsul --identity "$BATS_TEST_TMPDIR/key" --recipient "$recipient" \
+    --cluster "$(cluster_id)" --allow-cluster-change "$archive"
   is_back
   # Archives that are saved before a restore are encrypted, too.
   [ "$(ctl --json snapshot list s3://backups/konsul | jq '[.[] | select(.file | endswith(".kbs.age"))] | length')" -ge 2 ]

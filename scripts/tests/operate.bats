@@ -44,14 +44,14 @@ says() { # exit code, text
   says 3 "MiB are free in"
   script backup --to "$kept" --server http://127.0.0.1:1
   says 3 "no server answers"
-  script restore --yes-i-am 00000000-0000-0000-0000-000000000000 --from "$kept"
+  script restore --cluster 00000000-0000-0000-0000-000000000000 "$kept"
   says 3 "nothing was changed"
-  script restore --yes-i-am "$(cluster_id)" "$kept/none.kbs"
+  script restore --cluster "$(cluster_id)" "$kept/none.kbs"
   says 3 "cannot be read"
 }
 
 @test "an unreachable server is reported with its remedy" {
-  script restore --server http://127.0.0.1:1 --from "$kept" --dry-run
+  script restore --server http://127.0.0.1:1 --cluster any "$kept" --dry-run
   says 3 "no server answers"
   says 3 "specify one with --server"
   script rolling-upgrade --server http://127.0.0.1:1 --upgrade true --rollback true --dry-run
@@ -71,7 +71,7 @@ as_nobody() { # script, options
   says 3 "$kept cannot be written to by nobody; run this as its owner, or use another one with --to"
   as_nobody backup --to /tmp --recipient age1 --identity "$BATS_TEST_TMPDIR/mine"
   says 3 "cannot be read by nobody; run this as its owner"
-  as_nobody restore --yes-i-am "$(cluster_id)" "$BATS_TEST_TMPDIR/mine"
+  as_nobody restore --cluster "$(cluster_id)" "$BATS_TEST_TMPDIR/mine"
   says 3 "cannot be read by nobody; run this as its owner, or use another archive"
   as_nobody recovery --config "$BATS_TEST_TMPDIR/mine" --dry-run
   says 3 "cannot be read by nobody; run this as its owner, or use another file with --config"
@@ -93,7 +93,7 @@ as_nobody() { # script, options
   script backup --to "$small" --room 0
   full=$output status_full=$status left=$(find "$small" -type f)
   ctl snapshot save "$BATS_TEST_TMPDIR/a.kbs"
-  script restore --from "$small" --yes-i-am "$(cluster_id)" "$BATS_TEST_TMPDIR/a.kbs"
+  script restore --backup-to "$small" --cluster "$(cluster_id)" "$BATS_TEST_TMPDIR/a.kbs"
   told_restore=$output status_restore=$status
   cat /dev/zero >"$small/zero" 2>/dev/null || true
   script rolling-upgrade --upgrade true --rollback true --backup-age 0 --state "$small/state"
@@ -103,7 +103,7 @@ as_nobody() { # script, options
   says 3 "cannot write $small/state; free some space"
   [ "$begun" = no ]
   output=$told_restore status=$status_restore
-  says 3 "64 are needed; free some space, or use another directory with --from"
+  says 3 "64 are needed; free some space, or use another directory with --backup-to"
   [ "$status_room" -eq 3 ]
   [[ $told == *"64 are needed; free some space, or use another directory with --to"* ]]
   [ "$status_full" -eq 1 ]
@@ -130,10 +130,10 @@ as_nobody() { # script, options
 
 @test "the newest backup replaces the state, after a backup of the current state" {
   ctl kv put color red
-  script restore --from "$kept" --dry-run
+  script restore "$kept" --dry-run
   [ "$status" -eq 0 ]
   [ "$(ctl kv get color)" = red ]
-  script restore --from "$kept" --yes-i-am "$(cluster_id)"
+  script restore "$kept" --backup-to "$kept" --cluster "$(cluster_id)"
   says 0 "hold the same state"
   [ "$(ctl kv get color)" = blue ]
   [ "$(ctl --json snapshot list "$kept" | jq length)" -eq 2 ]
@@ -142,7 +142,7 @@ as_nobody() { # script, options
 @test "a damaged archive changes nothing, with code 4" {
   cp "$(ctl --json snapshot list "$kept" | jq -r '.[0].file')" "$BATS_TEST_TMPDIR/bad.kbs"
   printf '\xff' | dd of="$BATS_TEST_TMPDIR/bad.kbs" bs=1 seek=200 conv=notrunc status=none
-  script restore --from "$kept" --yes-i-am "$(cluster_id)" --no-backup "$BATS_TEST_TMPDIR/bad.kbs"
+  script restore --cluster "$(cluster_id)" --no-backup "$BATS_TEST_TMPDIR/bad.kbs"
   [ "$status" -eq 4 ]
   [ "$(ctl kv get color)" = blue ]
 }
@@ -213,9 +213,9 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   env_ stop
   script recovery --config "$STAGING_DIR/n1.toml" --dry-run
   says 0 "would make this node the only voter"
-  script recovery --config "$STAGING_DIR/n1.toml" --yes-i-am "$id" --dead n2
+  script recovery --config "$STAGING_DIR/n1.toml" --cluster "$id" --dead n2
   says 3 "according to the plan, n3 is lost"
-  script recovery --config "$STAGING_DIR/n1.toml" --yes-i-am 00000000-0000-0000-0000-000000000000 --dead n2 --dead n3
+  script recovery --config "$STAGING_DIR/n1.toml" --cluster 00000000-0000-0000-0000-000000000000 --dead n2 --dead n3
   says 3 "nothing was changed"
   # A copy of the data, to test operations that must not change the original.
   if [[ $UID == 0 ]]; then
@@ -225,21 +225,21 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
     mount -t tmpfs -o "size=$(($(du -sk "$BATS_TEST_TMPDIR/data" | cut -f 1) + 512))k" tmpfs "$copy"
     cp -a "$BATS_TEST_TMPDIR/data" "$copy/"
     sed "s:$STAGING_DIR/n1/data:$copy/data:" "$STAGING_DIR/n1.toml" >"$BATS_TEST_TMPDIR/copy.toml"
-    script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --yes-i-am "$id" --dead n2 --dead n3
+    script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --cluster "$id" --dead n2 --dead n3
     full=$output status_full=$status left=$(ls "$copy/data")
     umount "$copy"
     [ "$status_full" -eq 3 ]
     [[ $full == *"No space left on device"*"nothing was changed"* && $left != *before-recovery* ]]
     sed "s:$STAGING_DIR/n1/data:$BATS_TEST_TMPDIR/data:" "$STAGING_DIR/n1.toml" >"$BATS_TEST_TMPDIR/copy.toml"
-    script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --yes-i-am "$id" --dead n2 --dead n3 --start false
+    script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --cluster "$id" --dead n2 --dead n3 --start false
     says 7 "the cluster was recovered, but this command did not start the node: false"
     diff --recursive "$STAGING_DIR/n1/data/raft" "$BATS_TEST_TMPDIR/data/before-recovery-e1/raft"
   fi
   # While a majority exists, a recovery is refused.
-  script recovery --config "$STAGING_DIR/n1.toml" --yes-i-am "$id" "$STAGING_DIR/n2/data"
+  script recovery --config "$STAGING_DIR/n1.toml" --cluster "$id" "$STAGING_DIR/n2/data"
   [ "$status" -eq 3 ]
   url=$(env_ json | jq -r '.nodes[0].http')
-  script recovery --config "$STAGING_DIR/n1.toml" --yes-i-am "$id" --dead n2 --dead n3 --server "$url" \
+  script recovery --config "$STAGING_DIR/n1.toml" --cluster "$id" --dead n2 --dead n3 --server "$url" \
     --start "chown -R --reference='$STAGING_DIR/n1' '$STAGING_DIR/n1'; . '$root/scripts/lib/staging.bash'; dir='$STAGING_DIR'; read_mark; start_node 1"
   says 0 "the node leads"
   "$KONSULCTL" --server "$url" kv put after recovery

@@ -285,7 +285,7 @@ fn is_damaged(error: &anyhow::Error) -> bool {
 }
 
 /// If the error says that the newest archive is damaged, adds the command that restores an older one with the log after it.
-pub(crate) async fn suggest_older_archive(
+async fn suggest_older_archive(
     error: anyhow::Error,
     backups: &ClusterBackups,
     source: RestoreSource<'_>,

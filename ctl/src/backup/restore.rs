@@ -146,7 +146,6 @@ async fn abort_and_wait<'a>(
     let abort = async {
         loop {
             if let Err(error) = context.client.send_for_json::<IgnoredAny>(&ApiRequest::delete(ABORT_PATH)).await {
-                // Versions up to 1.0.0 do not have the route.
                 context.output.warn(&format!("The restore cannot be aborted, and continues: {error}"));
                 break;
             }

@@ -68,7 +68,7 @@ pub(crate) enum SaveOccasion {
     Command,
     /// The service for the log, or the weekly test, needs an archive.
     OtherService,
-    /// A rollback saves the state that it is about to replace.
+    /// A restore saves the state that it is about to replace.
     BeforeRollback,
     /// An operator accepts that the destination lacks the earlier backups.
     NewBeginning,

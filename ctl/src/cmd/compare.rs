@@ -32,7 +32,7 @@ pub(crate) fn describe(response: &StateComparisonResponse) -> String {
     format!("{}\n\n{}", comparison_summary(response), members_table(response))
 }
 
-fn comparison_summary(response: &StateComparisonResponse) -> String {
+pub(crate) fn comparison_summary(response: &StateComparisonResponse) -> String {
     let known = response.members.iter().filter(|member| member.digest.is_some()).count();
     let index = response.index;
     let all = response.members.len();

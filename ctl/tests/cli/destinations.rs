@@ -92,7 +92,8 @@ fn a_good_backup_is_read_from_a_pipe_and_a_stream_without_end_is_refused() {
     let output = run_with(&server, dir.path(), &["snapshot", "inspect", "-", "--json"], &bytes);
     assert_code(&output, 0);
     assert!(stdout(&output).contains("\"index\": 508"), "{}", stdout(&output));
-    assert_code(&run_with(&server, dir.path(), &["snapshot", "restore", "/dev/stdin", "--yes"], &bytes), 0);
+    let restore = ["snapshot", "restore", "/dev/stdin", "--yes", "--no-backup"];
+    assert_code(&run_with(&server, dir.path(), &restore, &bytes), 0);
     assert!(server.with(|s| s.snapshot == bytes));
     let output = run(&server, dir.path(), &["snapshot", "inspect", "/dev/zero"]);
     assert_code(&output, 4);

@@ -345,6 +345,9 @@ fn handle_other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Ht
             state.snapshot = body.to_vec();
             text(200, "")
         }
+        ("POST", "/v1/cluster/compare") => {
+            json(200, &serde_json::json!({ "index": state.index, "at": "", "same": true, "members": [] }))
+        }
         ("GET", "/v1/cluster/archive") => archive(&state),
         ("GET", "/v1/cluster/backup") => json(200, &state.backups),
         ("PUT", "/v1/cluster/backup") => {

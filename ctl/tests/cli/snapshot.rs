@@ -49,7 +49,7 @@ fn a_saved_snapshot_is_verified_inspected_and_restored_byte_for_byte() {
     assert_code(&output, 2);
     assert!(stderr(&output).contains("--yes"), "{}", stderr(&output));
     assert!(server.with(|s| s.snapshot.is_empty()));
-    assert_code(&run(&server, dir.path(), &["snapshot", "restore", "b.snap", "--yes"]), 0);
+    assert_code(&run(&server, dir.path(), &["snapshot", "restore", "b.snap", "--yes", "--no-backup"]), 0);
     assert!(server.with(|s| s.snapshot == bytes));
 }
 

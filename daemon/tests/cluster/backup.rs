@@ -2,7 +2,30 @@
 
 use crate::support::archives::{archive, assert_registered, export, put, register, restore};
 use crate::support::members::wait_audited;
-use crate::support::{Cluster, Node};
+use crate::support::{Cluster, Node, konsulctl};
+
+#[test]
+fn a_restore_saves_the_state_that_it_replaces_unless_that_is_empty_and_compares_the_servers() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let ctl = |line: &str| konsulctl::run_ok(node, line);
+    let restore = |arguments: &str| -> serde_json::Value {
+        serde_json::from_str(&ctl(&format!("snapshot restore {arguments} --yes --json"))).unwrap()
+    };
+    let red = cluster.dir.join("red.kbs").display().to_string();
+    ctl("kv put color red");
+    ctl(&format!("snapshot save {red}"));
+    ctl("kv delete color");
+    assert!(restore(&format!("{red} --backup-to /absent"))["backup"].is_null());
+
+    ctl("kv put color blue");
+    let refused = konsulctl::run(node, &format!("snapshot restore {red} --yes --backup-to /absent"));
+    assert_eq!((refused.status.code(), ctl("kv get color").as_str()), (Some(3), "blue"), "{refused:?}");
+    let restored = restore(&red);
+    assert_eq!((&restored["comparison"]["same"], ctl("kv get color").as_str()), (&true.into(), "red"));
+    let undone = restore(&format!("{} --no-backup", restored["backup"]["file"].as_str().unwrap()));
+    assert_eq!((undone["backup"].is_null(), ctl("kv get color").as_str()), (true, "blue"));
+}
 
 #[test]
 fn an_archive_restores_all_data_after_a_total_loss() {

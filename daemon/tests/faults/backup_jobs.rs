@@ -143,10 +143,9 @@ fn new_key(file: &Path) -> String {
 }
 
 #[test]
-fn a_manual_backup_has_no_side_effects_stays_encrypted_and_allows_a_rollback() {
+fn a_manual_backup_has_no_side_effects_stays_encrypted_and_can_be_restored() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let rollback = format!("snapshot rollback --cluster {}", node.status().unwrap().cluster_id);
     let host = Host::new(&cluster, node, "");
     host.run_ok("snapshot follow --scheduled --once --to TO");
     host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipient {}", new_key(&host.dir.join("key"))));
@@ -168,8 +167,8 @@ fn a_manual_backup_has_no_side_effects_stays_encrypted_and_allows_a_rollback() {
         assert_eq!(before[member], after[member], "{member}");
     }
     wait_problems(node, &[&format!("backup-saved/{}", node.name)]);
-    host.run_ok(&format!("{rollback} --dry-run --identity key"));
-    assert_eq!(host.run(&format!("{rollback} --dry-run")).status.code(), Some(3), "no key of the host opens a backup");
+    host.run_ok("snapshot restore TO --dry-run --identity key");
+    assert_eq!(host.run("snapshot restore TO --dry-run").status.code(), Some(3), "no key of the host opens a backup");
 
     put(node, "color", "red");
     for place in ["TO", "mine"] {
@@ -181,7 +180,7 @@ fn a_manual_backup_has_no_side_effects_stays_encrypted_and_allows_a_rollback() {
             "{tested}"
         );
     }
-    host.run_ok(&format!("{rollback} --from mine"));
+    host.run_ok("snapshot restore mine --yes");
     assert_eq!(konsulctl::run_ok(node, "kv get color"), "blue");
 
     // Not even root can read a directory as a file.

@@ -123,7 +123,7 @@ fn all_hosts_are_lost_and_the_cluster_is_restored_from_an_encrypted_archive_in_a
     bucket.cluster.nodes.iter().for_each(Node::kill9);
     bucket.cluster.nodes.iter().for_each(Node::wipe);
     let config = last.config.to_str().unwrap();
-    let moment = format!("{BUCKET_URL} --to-index {}", entry[0]["ModifyIndex"]);
+    let moment = format!("{BUCKET_URL} --at-index {}", entry[0]["ModifyIndex"]);
     let line = format!("snapshot restore {moment} --empty-host --identity key.txt --config {config}");
     let restored: OfflineRestoreResponse = bucket.ctl(last, &line);
     assert_eq!(restored.cluster_id, cluster_id);

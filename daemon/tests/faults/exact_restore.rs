@@ -25,7 +25,6 @@ fn a_preview_prints_the_command_that_restores_its_state_whatever_is_written_late
     let archive_log = || konsulctl::run_ok(node, &format!("snapshot follow --to {place} --once"));
     for (round, (preview, confirmation)) in [
         (format!("snapshot restore {place} --dry-run"), " --yes"),
-        (format!("snapshot rollback {place} --no-backup --dry-run"), ""),
         (format!("snapshot diff {place} app/ --at TIME"), ""),
         (format!("snapshot get {place} app/color --at=TIME"), ""),
     ]

@@ -130,7 +130,7 @@ impl Scene {
         konsulctl::run_ok(&cluster.spare[0], &format!("cluster join {token}"));
         put(&cluster.nodes[0], "color", "old");
         let old_keys = cluster.nodes[0].client().get("/v1/snapshot").unwrap().body;
-        let line = format!("snapshot restore {file} --allow-cluster-change --yes");
+        let line = format!("snapshot restore {file} --allow-cluster-change --yes --no-backup");
         Scene { cluster, round_trip, line, root, old_keys }
     }
 

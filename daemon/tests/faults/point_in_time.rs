@@ -98,20 +98,6 @@ fn write_counters(node: &Node, numbers: std::ops::Range<usize>, known: &mut Vec<
     }
 }
 
-/// Recovers the cluster with this node as the only voter.
-fn recover(cluster: &Cluster, node: &Node) {
-    let plan = cluster.dir.join("plan.json");
-    let ctl = |args: &[&str]| {
-        let output = Command::new(program()).args(args).stdin(Stdio::null()).output().unwrap();
-        assert!(output.status.success(), "{args:?}: {output:?}");
-        output.stdout
-    };
-    std::fs::write(&plan, ctl(&["recover", "plan", node.data_dir.to_str().unwrap(), "--json"])).unwrap();
-    let (plan, config) = (plan.to_str().unwrap(), node.config.to_str().unwrap());
-    ctl(&["recover", "apply", "--plan", plan, "--config", config, "--yes"]);
-    node.start();
-}
-
 #[test]
 fn a_point_in_time_restore_is_correct_or_refused_whatever_happened_to_the_log() {
     const STEP: usize = 15;
@@ -144,7 +130,8 @@ fn a_point_in_time_restore_is_correct_or_refused_whatever_happened_to_the_log() 
     service.end();
     // The other nodes are lost for good.
     cluster.nodes.iter().enumerate().filter(|(at, _)| *at != first).for_each(|(_, node)| node.kill9());
-    recover(&cluster, &cluster.nodes[second]);
+    konsulctl::recover(&cluster, &cluster.nodes[second]);
+    cluster.nodes[second].start();
     let mut service = follow(second);
     wait_archive(places[second].path(), "/e1");
     write_counters(&cluster.nodes[second], 4 * STEP..5 * STEP, &mut known);
@@ -217,7 +204,7 @@ fn every_point_in_time_can_be_restored_also_after_a_fail_over() {
 
     let (node, destination) = (&cluster.nodes[requested], destination.path().display().to_string());
     for reference in references {
-        let line = format!("snapshot restore {destination} --to-index {} --dry-run --json", reference.index);
+        let line = format!("snapshot restore {destination} --at-index {} --dry-run --json", reference.index);
         let again: Value = serde_json::from_str(&konsulctl::run_ok(node, &line)).unwrap();
         assert_eq!(again["archive"]["digest"], reference.digest, "index {}", reference.index);
     }
@@ -318,7 +305,7 @@ fn the_missing_archive_error_on_a_follower_names_the_newest_backup_and_the_leade
     let entry: Vec<Value> = leader.client().get("/v1/kv/count").unwrap().json();
     let index = entry[0]["ModifyIndex"].as_u64().unwrap();
     assert!(write_counter(&mut leader.client(), 2));
-    let restored = konsulctl::run_ok(leader, &format!("snapshot restore {destination} --to-index {index} --yes"));
+    let restored = konsulctl::run_ok(leader, &format!("snapshot restore {destination} --at-index {index} --yes"));
     assert!(restored.starts_with(&format!("restored {destination} as of log entry {index} of index")), "{restored}");
     assert_eq!(konsulctl::run_ok(leader, "kv get count"), "1");
 }
@@ -356,8 +343,11 @@ fn a_command_that_is_killed_after_the_replay_leaves_no_copy_of_the_log() {
     konsulctl::run_ok(node, &format!("snapshot follow --to {destination} --once"));
     let mut command = Command::new(program());
     command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).env("TMPDIR", scratch.path());
-    let mut child =
-        command.args(["snapshot", "restore", &destination, "--yes"]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = command
+        .args(["snapshot", "restore", &destination, "--yes", "--no-backup"])
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     assert!(BufReader::new(child.stderr.as_mut().unwrap()).lines().any(|line| line.unwrap().contains("segment")));
     child.kill().unwrap();
     child.wait().unwrap();

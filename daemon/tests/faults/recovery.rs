@@ -6,7 +6,7 @@ use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until
 use konsul_api::cluster::JoinedResponse;
 use konsul_api::epoch::recovery_count;
 use konsul_api::join_token::JoinTokenResponse;
-use konsul_api::recover::{RecoverPlan, RecoverResponse, StoppedNode};
+use konsul_api::recover::{RecoverResponse, StoppedNode};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +48,7 @@ fn raw(node: &Node, key: &str) -> String {
 
 /// Starts three nodes with the same log, and kills all of them at once.
 fn killed_cluster() -> Cluster {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_static(3);
     (0..50).for_each(|n| put(&cluster.nodes[0], &format!("kept/{n}"), "v"));
     put(&cluster.nodes[0], "x", "before");
     cluster.assert_digests_equal();
@@ -66,20 +66,14 @@ fn lock(node: &Node) -> u64 {
     locked[0]["LockIndex"].as_u64().unwrap()
 }
 
-/// Creates a plan from this node's data alone, and makes the node the only voter.
+/// Makes this node the only voter, and starts it.
 fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
-    let plan_file = cluster.dir.join("plan.json");
-    let plan: RecoverPlan = ctl_json(&["recover", "plan", path(&survivor.data_dir), "--json"]);
-    assert_eq!((plan.survivor.name.as_str(), plan.majority, plan.missing.len()), (survivor.name.as_str(), 2, 2));
-    assert!(plan.warnings.iter().any(|warning| warning.contains("are lost")), "{:?}", plan.warnings);
-    std::fs::write(&plan_file, serde_json::to_vec(&plan).unwrap()).unwrap();
-    let (plan, config) = (path(&plan_file), path(&survivor.config));
-    let would: RecoverPlan = ctl_json(&["recover", "apply", "--plan", plan, "--config", config, "--dry-run", "--json"]);
-    assert_eq!(would.survivor.epoch, 0);
+    let plan = ["recover", "run", "--config", path(&survivor.config), "--dry-run"];
+    let (code, out, err) = ctl(&plan);
+    assert!(code == 0 && out.contains("are lost"), "{out}{err}");
     let began = Instant::now();
-    let recovered: RecoverResponse =
-        ctl_json(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
-    assert_eq!((recovery_count(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
+    let recovered = crate::support::konsulctl::recover(cluster, survivor);
+    assert_eq!((recovery_count(recovered.epoch), &recovered.name), (1, &survivor.name));
     survivor.start();
     let mut client = Http::with_timeout(survivor.http, SHORT_TIMEOUT);
     wait_until("the survivor takes a write", || match client.put("x", "", b"after") {
@@ -93,9 +87,6 @@ fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
     assert!(index > 1_000_000, "the log continues at {index}");
     let fence = lock(survivor);
     assert!(fence > 1_000_000 && fence <= index + 100, "a client may have seen the fencing token {fence}");
-    // The plan is no longer valid, because the data has changed since.
-    let (code, _, err) = ctl(&["recover", "apply", "--plan", plan, "--config", config, "--yes"]);
-    assert_eq!(code, 3, "{err}");
     recovered
 }
 
@@ -125,8 +116,8 @@ fn rejoin(cluster: &Cluster, others: &[&Node], x: &str) {
 #[test]
 fn excluded_nodes_that_return_after_a_recovery_acknowledge_no_write_and_stop() {
     let cluster = killed_cluster();
-    let lefts: Vec<String> = cluster.nodes.iter().map(|node| path(&node.data_dir).to_owned()).collect();
-    let (code, _, err) = ctl(&["recover", "plan", &lefts[0], &lefts[1]]);
+    let (config, other_data) = (path(&cluster.nodes[0].config), path(&cluster.nodes[1].data_dir));
+    let (code, _, err) = ctl(&["recover", "run", "--config", config, "--dry-run", other_data]);
     assert_eq!(code, 3, "two of three are a majority: {err}");
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
     recover(&cluster, survivor);

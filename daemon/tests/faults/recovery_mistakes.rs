@@ -390,15 +390,9 @@ fn the_last_surviving_node_keeps_serving_after_a_foreign_join_token_and_with_a_f
 fn a_restore_follows_one_side(cluster: &Cluster, sides: [(&Node, &str); 2]) {
     let (place, node) = (cluster.dir.join("backups").display().to_string(), sides[0].0);
     let saved = sides.map(|(node, _)| konsulctl::run_ok(node, &format!("snapshot save --to {place} --json")));
-    let unclear = [
-        (format!("snapshot restore {place} --yes"), "choose one with --of-epoch"),
-        (format!("snapshot rollback --from {place} --dry-run"), "specify an archive"),
-    ];
-    for (line, words) in unclear {
-        let output = konsulctl::run(node, &line);
-        let why = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(EXIT_REFUSED) && why.contains(words), "{line}: {output:?}");
-    }
+    let output = konsulctl::run(node, &format!("snapshot restore {place} --yes"));
+    let why = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(EXIT_REFUSED) && why.contains("choose one with --of-epoch"), "{output:?}");
     konsulctl::run_ok(node, &format!("snapshot prune {place} --keep-last 1"));
     for (saved, (_, color)) in saved.iter().zip(sides) {
         let ArchiveInfo { epoch, index, .. } = serde_json::from_str(saved).unwrap();

@@ -1,4 +1,4 @@
-//! Mistakes with `konsulctl snapshot restore` and `snapshot rollback`. Each is refused with the next step, or ends right.
+//! Mistakes with `konsulctl snapshot restore`. Each is refused with the next step, or ends right.
 
 use crate::support::agents::{join, token_of, wait_status};
 use crate::support::archives::put;
@@ -58,31 +58,31 @@ fn operator_mistakes_in_a_restore_are_refused_or_harmless() {
     agent.kill9();
     let [on_n1, on_n2] = ["n1", "n2"].map(|host| cluster.dir.join(format!("backups-{host}")).display().to_string());
     let (red, blue) = (save(n1, &on_n1, "red"), save(n2, &on_n2, "blue"));
-    let rollback = |destination: &str| {
-        format!("snapshot rollback --cluster {} --from {destination}", n1.status().unwrap().cluster_id)
+    let restore = |source: &str, backup_to: &str| {
+        format!("snapshot restore {source} --cluster {} --backup-to {backup_to}", n1.status().unwrap().cluster_id)
     };
     write_color(n1, "now");
 
     // On the wrong host, and for the wrong cluster.
-    assert_exit(n1, &rollback(&on_n1), EXIT_REFUSED, "Run this on the host that saved it");
     assert_exit(n1, &format!("snapshot restore {on_n1} --dry-run"), 0, "the newer backup of");
-    assert_exit(n1, &format!("snapshot rollback --cluster other --from {on_n2}"), EXIT_REFUSED, "not other");
+    assert_exit(n1, &format!("snapshot restore {on_n2} --cluster other"), EXIT_REFUSED, "not other");
+    assert_exit(n1, &restore(&red, "/absent"), EXIT_REFUSED, "--no-backup");
     let empty_host = format!("snapshot restore {blue} --empty-host --config {}", n1.config.display());
     assert_exit(n1, &empty_host, EXIT_REFUSED, "already contains the data of a node");
     assert_eq!(read_color(n1), "now");
 
     // Interrupted after its backup of the current state. A second run must not mistake that backup for the wanted one.
-    let mut first = spawn(n2, &rollback(&on_n2));
-    let mut lines = BufReader::new(first.stdout.as_mut().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("Saved as")));
+    let mut first = spawn(n2, &restore(&on_n2, &on_n2));
+    let mut lines = BufReader::new(first.stderr.as_mut().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("Saved the current state")));
     first.kill().unwrap();
     first.wait().unwrap();
-    assert_exit(n2, &rollback(&on_n2), EXIT_REFUSED, &format!("or {blue} for the backup before it"));
-    assert_exit(n2, &format!("{} {blue}", rollback(&on_n2)), 0, "All 3 hold the same state");
+    assert_exit(n2, &restore(&on_n2, &on_n2), EXIT_REFUSED, "the state before an earlier restore");
+    assert_exit(n2, &restore(&blue, &on_n2), 0, "All 3 hold the same state");
     assert_eq!(read_color(n1), "blue");
 
     // Twice.
-    assert_exit(n2, &rollback(&on_n2), EXIT_REFUSED, "to undo that rollback");
+    assert_exit(n2, &restore(&on_n2, &on_n2), EXIT_REFUSED, "to undo that restore");
     assert_exit(n3, &format!("snapshot restore {blue} --yes"), 0, "restored");
     assert_eq!(read_color(n1), "blue");
 
@@ -91,7 +91,7 @@ fn operator_mistakes_in_a_restore_are_refused_or_harmless() {
     // While a server and an agent are off.
     n3.terminate();
     wait_status(n1, agent, "serfHealth", "critical");
-    let output = konsulctl::run(n1, &format!("{} {red}", rollback(&on_n1)));
+    let output = konsulctl::run(n1, &restore(&red, &on_n1));
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(out.contains("until they reach a server: n4") && err.contains("not confirmed by n3"), "{out}{err}");
     assert_eq!((output.status.code(), read_color(n1).as_str()), (Some(EXIT_PARTIAL), "red"));
@@ -104,7 +104,8 @@ fn operator_mistakes_in_a_restore_are_refused_or_harmless() {
 /// `archives`: the file and its value, for the first two nodes.
 fn on_two_hosts_at_once(cluster: &Cluster, archives: [(&str, &str); 2]) {
     write_color(&cluster.nodes[0], "now");
-    let restore = |at: usize| spawn(&cluster.nodes[at], &format!("snapshot restore {} --yes", archives[at].0));
+    let restore =
+        |at: usize| spawn(&cluster.nodes[at], &format!("snapshot restore {} --yes --no-backup", archives[at].0));
     let mut restored = Vec::new();
     for (child, (_, color)) in [restore(0), restore(1)].into_iter().zip(archives) {
         let output = child.wait_with_output().unwrap();
@@ -190,12 +191,6 @@ fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datac
     let new = &second.nodes[0];
     konsulctl::run_ok(new, &format!("snapshot save --to {destination}"));
     assert_exit(new, &format!("snapshot restore {destination} --yes"), EXIT_REFUSED, "--allow-cluster-change");
-    assert_exit(
-        new,
-        &format!("snapshot rollback --from {destination} --dry-run"),
-        EXIT_REFUSED,
-        "--allow-cluster-change",
-    );
     assert_exit(new, &format!("snapshot restore {destination} --dry-run"), EXIT_REFUSED, " --dry-run`");
     assert_exit(
         new,
@@ -244,10 +239,10 @@ fn a_new_cluster_gets_the_settings_of_the_lost_one_and_the_summary_names_the_res
 
     let second = Cluster::start(1);
     let new = &second.nodes[0];
-    let line = format!("snapshot rollback {destination} --from {destination} --allow-cluster-change --yes");
+    let line = format!("snapshot restore {destination} --allow-cluster-change --yes");
     let summary = konsulctl::run_ok(new, &line);
     let restored = "from the archive: the settings of autopilot; the exclusion of \"secret/\" from the history";
-    for words in ["before-rollback", restored, "sessions and their locks", "the history of keys", "the same state"] {
+    for words in [restored, "sessions and their locks", "the history of keys", "the same state"] {
         assert!(summary.contains(words), "{summary}");
     }
     assert_eq!(konsulctl::run_ok(new, "kv get a"), "blue");
@@ -273,9 +268,7 @@ fn if_the_newest_archive_is_damaged_the_suggested_command_restores_the_newest_st
     for options in ["--dry-run", "--only policy:app", "--empty-host --config absent.toml"] {
         assert_exit(node, &format!("snapshot restore {destination} {options}"), 4, &format!(" {options}`"));
     }
-    for line in
-        [format!("snapshot restore {destination} --yes"), format!("snapshot rollback --from {destination} --dry-run")]
-    {
+    for line in [format!("snapshot restore {destination} --yes"), format!("snapshot restore {destination} --dry-run")] {
         write_color(node, "now");
         let output = konsulctl::run(node, &line);
         let why = String::from_utf8_lossy(&output.stderr);
@@ -292,7 +285,7 @@ fn if_the_newest_archive_is_damaged_the_suggested_command_restores_the_newest_st
 }
 
 #[test]
-fn a_rollback_is_refused_without_the_decryption_key_and_succeeds_with_it() {
+fn a_restore_is_refused_without_the_decryption_key_and_succeeds_with_it() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let [destination, key] = ["backups", "key"].map(|name| cluster.dir.join(name).display().to_string());
@@ -300,12 +293,12 @@ fn a_rollback_is_refused_without_the_decryption_key_and_succeeds_with_it() {
     let recipient = pair.split_whitespace().find(|word| word.starts_with("age1")).unwrap();
     save(node, &format!("{destination} --recipient {recipient}"), "red");
     write_color(node, "now");
-    let rollback = format!("snapshot rollback --cluster {} --from {destination}", node.status().unwrap().cluster_id);
-    assert_exit(node, &rollback, EXIT_REFUSED, "use --identity");
+    let restore = format!("snapshot restore {destination} --yes");
+    assert_exit(node, &restore, EXIT_REFUSED, "use --identity");
     fs::write(&key, recipient).unwrap();
-    assert_exit(node, &format!("{rollback} --identity {key}"), EXIT_REFUSED, "no valid private key");
+    assert_exit(node, &format!("{restore} --identity {key}"), EXIT_REFUSED, "no valid private key");
     fs::write(&key, pair.replace('\n', "  \r\n ")).unwrap();
-    konsulctl::run_ok(node, &format!("{rollback} --identity {key}"));
+    konsulctl::run_ok(node, &format!("{restore} --identity {key}"));
     assert_eq!(read_color(node), "red");
 }
 

@@ -3,13 +3,20 @@
 use super::cluster::{Cluster, Formation, Options};
 use super::ctl::konsulctl as program;
 use super::node::{Node, own_binary};
+use konsul_api::recover::{RecoverResponse, StoppedNode};
+use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+
+/// The exit code of `recover run` if only the start of the node has failed.
+const EXIT_NOT_STARTED: i32 = 7;
 
 /// Runs konsulctl with these arguments against this node, as an administrator of its host.
 pub(crate) fn run(node: &Node, line: &str) -> Output {
     let mut command = Command::new(program());
     command.env("KONSUL_HTTP_ADDR", admin_socket(node)).args(line.split(' ')).stdin(Stdio::null());
+    // A restore saves the current state there.
+    command.env("XDG_STATE_HOME", node.config.with_extension("home"));
     command.output().unwrap()
 }
 
@@ -35,6 +42,19 @@ pub(crate) fn run_failing(node: &Node, line: &str) -> String {
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     assert_eq!(output.status.code(), Some(1), "konsulctl {line} at {}\nstdout: {out}\nstderr: {err}", node.name);
     err
+}
+
+/// Makes a stopped node the only voter, as if all other nodes of the cluster were lost. The test has to start it.
+pub(crate) fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
+    let config = format!("--config {} --json", survivor.config.display());
+    let left: StoppedNode = serde_json::from_str(&run_ok(survivor, &format!("recover inspect {config}"))).unwrap();
+    let lost = cluster.nodes.iter().filter(|node| node.name != survivor.name);
+    let dead: String = lost.map(|node| format!(" --dead {}", node.name)).collect();
+    let output = run(survivor, &format!("recover run {config} --cluster {} --start false{dead}", left.cluster_id));
+    assert_eq!(output.status.code(), Some(EXIT_NOT_STARTED), "{output:?}");
+    let steps = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map(Result::unwrap);
+    let mut recovered = steps.filter(|step| step["step"] == "recover");
+    serde_json::from_value(recovered.next().unwrap()["result"].take()).unwrap()
 }
 
 /// Forms a cluster that every client may administer, because the tests send requests over HTTP.

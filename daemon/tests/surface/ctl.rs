@@ -32,6 +32,7 @@ impl Ctl {
     fn command(&self, node: SocketAddr, line: &str) -> Command {
         self.commands.borrow_mut().push(line.to_owned());
         let mut command = Command::new(konsulctl());
+        command.env("XDG_STATE_HOME", self.dir.path());
         command.env("KONSUL_HTTP_ADDR", format!("http://{node}")).current_dir(self.dir.path());
         command.env("KONSUL_HTTP_TOKEN", self.token.borrow().as_str());
         command.args(line.split(' ')).stdin(Stdio::null());

@@ -27,7 +27,7 @@ use std::{
 
 const ARCHIVE_SUFFIX: &str = ".kbs";
 const SEGMENT_SUFFIX: &str = ".kls";
-/// Follows the id in the name of the archive that a rollback saves first.
+/// Follows the id in the name of the archive that a restore saves first.
 const ROLLBACK_MARKER: &str = "-before-rollback";
 /// Follows the id in the name of a segment that continues another one. So a lost file differs from a time in which no log was archived.
 const CONTINUATION_MARKER: &str = "-next";
@@ -141,7 +141,12 @@ pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<Strin
     Ok(format!("{cluster}/e{epoch}/base/{index:020}-{time}Z-{id}{ARCHIVE_SUFFIX}{encrypted}"))
 }
 
-/// Marks this name as that of an archive which a rollback saves first.
+/// Returns whether a restore has saved the archive with this path or address before it replaced the state.
+pub(crate) fn is_before_rollback(file: &str) -> bool {
+    file.rsplit('/').next().is_some_and(|name| name.contains(ROLLBACK_MARKER))
+}
+
+/// Marks this name as that of an archive which a restore saves first.
 pub(crate) fn mark_before_rollback(name: &str) -> String {
     name.replacen(ARCHIVE_SUFFIX, &format!("{ROLLBACK_MARKER}{ARCHIVE_SUFFIX}"), 1)
 }
@@ -226,11 +231,6 @@ impl StoredArchive {
     /// Returns whether the file is empty, or has another size than its name says. No job relies on such an archive.
     pub(crate) fn has_wrong_size(&self) -> bool {
         self.bytes == 0 || IntegrityStamp::from_file_name(&self.name).is_some_and(|stamp| stamp.bytes != self.bytes)
-    }
-
-    /// Returns whether a rollback has saved this archive before it replaced the state.
-    pub(crate) fn is_before_rollback(&self) -> bool {
-        self.name.contains(ROLLBACK_MARKER)
     }
 
     /// Returns the location of the archive itself.

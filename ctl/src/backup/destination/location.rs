@@ -21,8 +21,6 @@ use std::{
 
 /// The default backup destination. The services of the packages use it, too.
 pub(crate) const DEFAULT_DIRECTORY: &str = DEFAULT_DESTINATION;
-/// The default destination of earlier versions. Hosts that have this directory still use it.
-const LEGACY_DIRECTORY: &str = "/var/backups/konsul";
 
 /// Number of concurrent requests for small objects.
 const CONCURRENT_REQUESTS: usize = 16;
@@ -39,11 +37,7 @@ pub(crate) enum BackupLocation {
 impl BackupLocation {
     /// Returns the destination that commands use if none is specified: the backup destination of the services.
     pub(crate) fn default_destination() -> Self {
-        if let Some(configured) = Self::from_conf(&BackupConf::read()) {
-            return configured;
-        }
-        let directory = if Path::new(LEGACY_DIRECTORY).is_dir() { LEGACY_DIRECTORY } else { DEFAULT_DIRECTORY };
-        Self::Path(directory.into())
+        Self::from_conf(&BackupConf::read()).unwrap_or_else(|| Self::Path(DEFAULT_DIRECTORY.into()))
     }
 
     /// Returns the backup destination that the settings name.

@@ -2,7 +2,6 @@
 //!
 //! The daemon's binary reads the remaining data of each node. A pure rule decides which node continues.
 
-mod apply;
 mod node;
 mod plan;
 mod rejoin;
@@ -47,40 +46,18 @@ pub(crate) enum RecoverCommand {
     )]
     Rejoin(rejoin::RejoinArgs),
     /// Describe the data of a stopped node
-    #[command(after_help = "Run it on each host that still has data, and copy the reports to one host.\n\n\
+    #[command(
+        after_help = "Run it on each host that still has data, and give the reports to `recover run --dry-run`, which \
+        shows the node to recover from.\n\n\
         Examples:\n  konsulctl recover inspect --json >n1.json\n  konsulctl recover inspect /mnt/old-disk/konsul\n\n\
-        Exit codes: 0 the data was read, damaged or not, 1 failed, 2 wrong usage, 3 there is no data of a node, or the node runs")]
+        Exit codes: 0 the data was read, damaged or not, 1 failed, 2 wrong usage, 3 there is no data of a node, or the node runs"
+    )]
     Inspect {
         /// Its data directory [default: that of the configuration]
         dir: Option<PathBuf>,
         #[command(flatten)]
         node: LocalNodeArgs,
     },
-    /// Show which node to recover from, and which writes may be lost
-    #[command(
-        after_help = "Refused while a majority still has its data: then start those nodes, and nothing is lost.\n\n\
-        Examples:\n  konsulctl recover plan n1.json n3.json --json >plan.json\n  konsulctl recover plan /var/lib/konsul\n\n\
-        Exit codes: 0 there is a plan, 1 failed, 2 wrong usage, 3 nothing needs to be recovered, 4 all data that is left is damaged"
-    )]
-    Plan {
-        /// Reports of `recover inspect --json`, or data directories
-        #[arg(required = true)]
-        sources: Vec<PathBuf>,
-        #[command(flatten)]
-        node: LocalNodeArgs,
-    },
-    /// Apply a recovery plan: make the stopped node on this host the only voter
-    #[command(
-        after_help = "Unlike `recover run`, this asks no other member. The data is copied first. The cluster keeps \
-                      its identity and gets a new epoch: nodes that come back with old data are refused and stop. They \
-                      rejoin with empty data directories.\n\n\
-                      Make sure that the other nodes are off, or that clients cannot reach them. Otherwise a majority \
-                      of them that returns without contact to the survivor continues as a second cluster.\n\n\
-                      Examples:\n  konsulctl recover apply --plan plan.json --dry-run\n  \
-                      konsulctl recover apply --plan plan.json --yes && systemctl start konsul\n\n\
-                      Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not possible now, 4 the data is damaged"
-    )]
-    Apply(apply::ApplyArgs),
 }
 
 pub(crate) async fn run(recover: RecoverCommand, context: &Context) -> anyhow::Result<Exit> {
@@ -91,11 +68,6 @@ pub(crate) async fn run(recover: RecoverCommand, context: &Context) -> anyhow::R
             let stopped = node.inspect(dir.as_deref())?;
             context.output.print_result(&stopped, || describe(&stopped))
         }
-        RecoverCommand::Plan { sources, node } => {
-            let plan = plan::plan(node.inspect_sources(&sources)?)?;
-            context.output.print_result(&plan, || plan::describe(&plan))
-        }
-        RecoverCommand::Apply(apply) => apply::run(&apply, context),
     }
 }
 

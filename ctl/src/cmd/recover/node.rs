@@ -59,7 +59,7 @@ impl LocalNodeArgs {
     pub(super) fn inspect_sources(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
         sources
             .iter()
-            .map(|source| if source.is_dir() { self.inspect(Some(source)) } else { read_report(source, "inspect") })
+            .map(|source| if source.is_dir() { self.inspect(Some(source)) } else { read_report(source) })
             .collect()
     }
 
@@ -91,9 +91,9 @@ impl LocalNodeArgs {
     }
 }
 
-/// Reads a saved response of `konsulctl recover COMMAND --json`.
-pub(super) fn read_report<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
+/// Reads a saved response of `konsulctl recover inspect --json`.
+fn read_report(file: &Path) -> anyhow::Result<StoppedNode> {
     let text = read_any_encoding(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_str(&text)
-        .with_context(|| format!("{} is not the output of `konsulctl recover {command} --json`", file.display()))
+        .with_context(|| format!("{} is not the output of `konsulctl recover inspect --json`", file.display()))
 }

@@ -1,7 +1,6 @@
 //! `konsulctl recover run`: the whole recovery on the host of the survivor, from the plan to a node that serves.
 
 use super::{
-    apply::describe_recovery,
     node::LocalNodeArgs,
     plan,
     risks::{AcceptedRisks, last_position},
@@ -15,7 +14,7 @@ use crate::{
 };
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{PreRecoverySurvey, RecoverPlan, StoppedNode, SurveyReply},
+    recover::{PreRecoverySurvey, RecoverPlan, RecoverResponse, StoppedNode, SurveyReply},
 };
 use std::path::PathBuf;
 
@@ -31,7 +30,7 @@ pub(crate) struct RecoverRunArgs {
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
     /// The id of the cluster, as the plan prints it, to confirm that it is the right one
-    #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
+    #[arg(long, value_name = "ID", required_unless_present = "dry_run")]
     cluster: Option<String>,
     #[command(flatten)]
     service: ServiceControlArgs,
@@ -137,6 +136,13 @@ async fn complete_recovery(
     let text = "the node leads. On each other host: sudo konsulctl recover rejoin -    # with a token from here";
     context.output.print_step_result("ready", &name, || text.to_owned())?;
     Ok(Exit::Done)
+}
+
+fn describe_recovery(done: &RecoverResponse) -> String {
+    let RecoverResponse { name, cluster_id, epoch, backup, .. } = done;
+    format!(
+        "{name} is now the only voter of cluster {cluster_id}, in epoch {epoch}. Copy of the previous data: {backup}"
+    )
 }
 
 impl RecoverRunArgs {

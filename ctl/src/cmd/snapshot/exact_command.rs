@@ -4,7 +4,7 @@
 use crate::{backup::point_in_time::RestoredState, context::Context, format::shell};
 
 /// The options that choose a state, and the end of a comparison. Each has a value.
-const MOMENT_OPTIONS: [&str; 5] = ["--at", "--to-time", "--at-index", "--to-index", "--and"];
+const MOMENT_OPTIONS: [&str; 3] = ["--at", "--at-index", "--and"];
 
 /// The words of a command, without the name of the program.
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ impl ExactCommand {
     }
 
     /// Returns the command line of this process, without its point in time.
-    pub(super) fn of_process() -> Self {
+    fn of_process() -> Self {
         Self::without_moment(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
     }
 
@@ -96,7 +96,7 @@ mod tests {
     fn the_index_replaces_every_form_of_a_time_and_the_other_words_stay() {
         let restore = pinned("snapshot|restore|/my backups|--at|10m ago|--dry-run|--identity|key").without("--dry-run");
         assert_eq!(restore.line(), "konsulctl snapshot restore '/my backups' --identity key --at-index 7");
-        let get = pinned("snapshot|get|--to-time=14:02|/b|--|--at").with("--restore");
+        let get = pinned("snapshot|get|--at=14:02|/b|--|--at").with("--restore");
         assert_eq!(get.line(), "konsulctl snapshot get /b --at-index 7 --restore -- --at");
         let diff = pinned("snapshot|diff|/b|--at|14:02|--and|14:05").diff_as_get("");
         assert_eq!(diff.line(), "konsulctl snapshot get /b --at-index 7 ''");

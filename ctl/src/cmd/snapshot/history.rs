@@ -32,10 +32,10 @@ const LOCKS_NOTE: &str = "Note: the value of a lock names its holder, and an ear
 #[group(id = "moment", required = true, multiple = false)]
 struct TimeOrIndexArgs {
     /// Time of the state: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
-    #[arg(long, value_name = "TIME", alias = "to-time", value_parser = time_parser::parse_given)]
+    #[arg(long, value_name = "TIME", value_parser = time_parser::parse_given)]
     at: Option<GivenTime>,
     /// State after this log entry
-    #[arg(long, value_name = "INDEX", alias = "to-index")]
+    #[arg(long, value_name = "INDEX")]
     at_index: Option<u64>,
 }
 

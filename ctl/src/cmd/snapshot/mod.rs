@@ -1,6 +1,7 @@
 //! `konsulctl snapshot`: saves, verifies, inspects and restores backups.
 
 mod backup;
+mod backup_before_restore;
 mod exact_command;
 mod follow;
 mod history;
@@ -8,8 +9,8 @@ mod options;
 mod prune;
 mod report;
 mod restore;
+mod restore_check;
 mod restore_summary;
-mod rollback;
 mod save;
 mod settings;
 mod show;
@@ -62,28 +63,13 @@ pub(crate) enum SnapshotCommand {
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 7 saved, but the destination lacks the earlier backups, 10 no leader")]
     Backup(backup::BackupArgs),
-    /// Back up the current state, then replace all keys with those of a backup
+    /// Restore all keys from a backup or to a point in time, after saving the current state
     #[command(
-        hide = true,
-        after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
-                      and compare their states afterwards. Members, certificates, the audit, policies, roles, tokens and \
-                      existing registrations stay. If a \
-                      whole cluster is lost, form a new one on empty hosts first, and use --allow-cluster-change.\n\n\
-                      Examples:\n  konsulctl snapshot rollback --dry-run\n  \
-                      konsulctl snapshot rollback backup.kbs --yes\n  \
-                      konsulctl snapshot rollback s3://backups/konsul --allow-cluster-change --yes\n\n\
-                      Exit codes: 0 done, 1 failed: nothing was replaced, 2 wrong usage, 3 a precondition is not met: \
-                      nothing was changed, 4 the archive is damaged: nothing was changed, 7 the archive was restored, \
-                      but a node does not answer or has another state, 10 no leader"
-    )]
-    Rollback(rollback::RollbackArgs),
-    /// Restore all keys from a backup or to a point in time, without saving the current state
-    #[command(
-        after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
-                      once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
+        after_help = "The archive is verified by a test restore, and the current state is saved, unless it has no keys. \
+                      Then every key is replaced at once, and the states of all servers are compared. Missing services \
+                      are registered again. Members, certificates, join tokens, the \
                       audit, policies, roles, tokens and existing registrations are kept. A new cluster also gets the settings \
-                      and the access control of the archive; in this case run the command with sudo on a node. \
-                      /usr/share/konsul/scripts/restore saves the current state first.\n\n\
+                      and the access control of the archive; in this case run the command with sudo on a node.\n\n\
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \
                       sudo konsulctl snapshot restore backup.kbs --only policy:app    # a deleted policy, and no key\n  \
@@ -94,8 +80,9 @@ pub(crate) enum SnapshotCommand {
                       host\n\n\
                       Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the archive belongs to another cluster or \
                       datacenter, this host \
-                      already has data, or the state of that time is not known for certain: nothing was changed, 4 \
-                      damaged, 5 made by a newer version, 10 no leader, 130 interrupted"
+                      already has data, the state of that time is not known for certain, or the current state cannot be \
+                      saved: nothing was changed, 4 damaged, 5 made by a newer version, 7 restored, but a server does \
+                      not answer or has another state, 10 no leader, 130 interrupted"
     )]
     Restore(RestoreArgs),
     /// Archive the log continuously, for point-in-time recovery
@@ -192,7 +179,6 @@ pub(crate) async fn run(snapshot: SnapshotCommand, context: &Context) -> anyhow:
     match snapshot {
         SnapshotCommand::Save(save) => Box::pin(save::run(save, context)).await,
         SnapshotCommand::Backup(backup) => Box::pin(backup::run(backup, context)).await,
-        SnapshotCommand::Rollback(rollback) => Box::pin(rollback::run(rollback, context)).await,
         SnapshotCommand::Follow(args) => Box::pin(follow::run(&args, context)).await,
         SnapshotCommand::Get(args) => Box::pin(history::get(&args, context)).await,
         SnapshotCommand::Diff(args) => Box::pin(history::diff(&args, context)).await,

@@ -1,5 +1,6 @@
 //! Options that several subcommands of `konsulctl snapshot` share.
 
+use super::backup_before_restore::BackupBeforeRestoreArgs;
 use crate::backup::{
     archive::age::{DecryptionKey, IdentityFile, Recipients},
     destination::{log_retention::LogRetention, retention::RetentionPolicy},
@@ -93,10 +94,10 @@ impl LogRetentionArgs {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct PointInTimeArgs {
     /// The state at this time, from an archive and the log after it: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
-    #[arg(long = "at", alias = "to-time", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse_given)]
+    #[arg(long = "at", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse_given)]
     to_time: Option<time_parser::GivenTime>,
     /// The state after this log entry
-    #[arg(long = "at-index", alias = "to-index", value_name = "INDEX")]
+    #[arg(long = "at-index", value_name = "INDEX")]
     to_index: Option<u64>,
     /// Id of the cluster, if the destination contains archives of several [default: this node's cluster]
     #[arg(long, value_name = "ID")]
@@ -118,11 +119,14 @@ impl PointInTimeArgs {
 }
 
 /// How careful to be.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RestoreSafetyArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Like --yes, but only if the cluster has this id
+    #[arg(long, value_name = "ID")]
+    pub(super) cluster: Option<String>,
     /// Verify everything, print what would be replaced, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -132,12 +136,14 @@ pub(crate) struct RestoreSafetyArgs {
     /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
     #[arg(long)]
     allow_datacenter_change: bool,
+    #[command(flatten)]
+    pub(super) backup: BackupBeforeRestoreArgs,
 }
 
 impl RestoreSafetyArgs {
     pub(super) fn options(&self) -> RestoreOptions {
         RestoreOptions {
-            yes: self.yes,
+            yes: self.yes || self.cluster.is_some(),
             dry_run: self.dry_run,
             allow_cluster_change: self.allow_cluster_change,
             allow_datacenter_change: self.allow_datacenter_change,

@@ -1,8 +1,9 @@
-//! `konsulctl snapshot restore`: asks for confirmation before it replaces anything.
+//! `konsulctl snapshot restore`: verifies a backup, asks for confirmation, saves the current state, replaces it, and checks the result.
 
 use super::{
     exact_command::ExactCommand,
     options::{DecryptionKeyArgs, PointInTimeArgs, RestoreSafetyArgs},
+    restore_check::HostsAfterRestore,
     restore_summary::{self as summary, revoked_tokens_warning},
     show::describe_archive,
 };
@@ -14,21 +15,28 @@ use crate::{
             daemon::{self, KonsuldRunner},
             format::ArchiveFormat,
         },
-        destination::location::BackupLocation,
-        point_in_time::RestoreSource,
+        destination::{listing, location::BackupLocation},
+        point_in_time::{RestoreSource, RestoredState},
         restore::{RestoreOptions, RestoredArchive, replace_state, send, send_full_archive},
+        save::SavedArchive,
     },
     client::path,
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, usage_error},
+    exit::{Exit, precondition_error, usage_error},
     format::shell,
+    host::interrupt::fail_on_ctrl_c,
     output::count_with_noun,
+    precondition,
     terminal::prompt,
 };
 use chrono::DateTime;
 use konsul_api::archive::{AclRestoreResponse, OfflineRestoreResponse};
+use serde::Serialize;
 use std::path::{Path, PathBuf};
+
+/// The options for the backup of the current state, which is saved only before all keys are replaced.
+const BACKUP_OPTIONS: [&str; 4] = ["backup_to", "recipients", "files", "no_encryption"];
 
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
@@ -43,10 +51,11 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     safety: RestoreSafetyArgs,
     /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
-    #[arg(long, value_name = "OBJECT")]
+    #[arg(long, value_name = "OBJECT", conflicts_with_all = BACKUP_OPTIONS)]
     only: Vec<String>,
     /// Restore into this host, which has no running node and no data, instead of into a running cluster
-    #[arg(long, conflicts_with_all = ["dry_run", "allow_cluster_change", "allow_datacenter_change", "only"])]
+    #[arg(long, conflicts_with_all = ["dry_run", "allow_cluster_change", "allow_datacenter_change", "only", "cluster"])]
+    #[arg(conflicts_with_all = BACKUP_OPTIONS)]
     empty_host: bool,
     /// With --empty-host: the node's configuration file [default: that of konsuld]
     #[arg(long, value_name = "FILE", requires = "empty_host")]
@@ -93,8 +102,17 @@ impl RestoreArgs {
 pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Result<Exit> {
     let point_in_time = restore.point_in_time.options();
     let decryption_key = restore.decryption_key.options();
+    decryption_key.check_readable("use another file with --identity")?;
+    if let Some(named) = &restore.safety.cluster {
+        require_cluster(named, context).await?;
+    }
     let is_single_archive = !point_in_time.is_given() && !restore.file.is_directory(context).await?;
     if is_single_archive {
+        if let Some(file) = restore.file.path()
+            && file != Path::new("-")
+        {
+            precondition::require_readable(file, "use another archive")?;
+        }
         let archive = restore.file.fetch(context).await?.decrypted(&decryption_key)?;
         return restore_archive(&restore, &archive, context).await;
     }
@@ -112,6 +130,9 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
     };
     let state = point_in_time.build_state(source, context).await?;
     context.output.note(&state.describe());
+    if !point_in_time.is_given() {
+        refuse_replaced_state(&state, &restore.file)?;
+    }
     if restore.only.is_empty()
         && let Some(predecessor) = &state.predecessor
     {
@@ -126,30 +147,93 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
     result
 }
 
+/// Fails if the node that answers belongs to another cluster than the one that the user has named.
+async fn require_cluster(named: &str, context: &Context) -> anyhow::Result<()> {
+    let cluster_id = precondition::require_working_cluster(context).await?.cluster_id;
+    if cluster_id == named {
+        return Ok(());
+    }
+    Err(precondition_error(format!(
+        "this is cluster {cluster_id}, not {named}: nothing was changed; specify another server with --server, or the \
+         correct cluster"
+    )))
+}
+
+/// Fails if the newest state of a destination is the one that an earlier restore has saved. A repeated command would otherwise undo that
+/// restore.
+fn refuse_replaced_state(newest: &RestoredState, destination: &BackupLocation) -> anyhow::Result<()> {
+    if newest.segment_count > 0 || !listing::is_before_rollback(&newest.base_archive) {
+        return Ok(());
+    }
+    Err(precondition_error(format!(
+        "the newest archive is the state before an earlier restore; nothing was changed. Specify {} to undo that \
+         restore, or another archive of `konsulctl snapshot list {}`",
+        newest.base_archive,
+        shell::quoted(&destination.to_string())
+    )))
+}
+
 async fn restore_archive(args: &RestoreArgs, archive: &ArchiveFile, context: &Context) -> anyhow::Result<Exit> {
     if args.empty_host {
         restore_empty_host(archive, args.config.as_deref(), &args.konsuld.runner(), context)
     } else if args.only.is_empty() {
-        Box::pin(restore_all(archive, args.safety.options(), context)).await
+        Box::pin(restore_all(archive, args, context)).await
     } else {
         Box::pin(restore_acl(archive, &args.only, args.safety.options(), context)).await
     }
 }
 
+/// The result of a restore of all keys.
+#[derive(Serialize)]
+struct RestoreOutcome<'a> {
+    #[serde(flatten)]
+    restored: &'a RestoredArchive,
+    /// The state before the restore.
+    backup: Option<&'a SavedArchive>,
+    #[serde(flatten)]
+    hosts: &'a HostsAfterRestore,
+}
+
 /// Replaces the state of a running cluster.
-async fn restore_all(readable: &ArchiveFile, safety: RestoreOptions, context: &Context) -> anyhow::Result<Exit> {
-    if safety.dry_run || !safety.yes {
-        let Some(question) = verify_and_preview(readable, safety, context).await? else { return Ok(Exit::Done) };
-        confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
+async fn restore_all(readable: &ArchiveFile, args: &RestoreArgs, context: &Context) -> anyhow::Result<Exit> {
+    let how = args.safety.options();
+    let mut needs_backup = !args.safety.backup.no_backup;
+    // The verification comes before the backup, so that a refused restore adds no archive to the destination.
+    if how.dry_run || !how.yes || needs_backup {
+        let Some(preview) = verify_and_preview(readable, how, context).await? else { return Ok(Exit::Done) };
+        if !how.yes {
+            confirm(&preview.question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
+        }
+        // Clients may have written the first keys while the user read the question.
+        needs_backup &= !(preview.is_cluster_empty && (how.yes || is_still_empty(readable, how, context).await?));
     }
-    let restored = replace_state(readable, safety, context).await?;
-    // Without --yes, the summary was printed before the question, so only the outcome follows.
-    let describe = if safety.yes { RestoredArchive::describe } else { RestoredArchive::describe_outcome };
-    context.output.print_result(&restored, || describe(&restored, readable.name()))
+    let backup = if needs_backup { Some(args.safety.backup.save(args.konsuld.runner(), context).await?) } else { None };
+    if let Some(saved) = &backup {
+        context.output.note(&format!("Saved the current state as {}; restore it to undo this restore", saved.file));
+    }
+    let restored = replace_state(readable, how, context).await?;
+
+    let mut hosts = HostsAfterRestore::default();
+    // Since the restore, Ctrl-C no longer ends the process by itself.
+    let checked = fail_on_ctrl_c(Box::pin(hosts.fetch(context))).await;
+    let outcome = RestoreOutcome { restored: &restored, backup: backup.as_ref(), hosts: &hosts };
+    context.output.print_result(&outcome, || {
+        // Without --yes, the summary was printed before the question, so only the outcome follows.
+        let describe = if how.yes { RestoredArchive::describe } else { RestoredArchive::describe_outcome };
+        let mut lines = vec![describe(&restored, readable.name())];
+        lines.extend(hosts.describe());
+        lines.join("\n")
+    })?;
+    checked.map(|()| Exit::Done)
+}
+
+async fn is_still_empty(readable: &ArchiveFile, how: RestoreOptions, context: &Context) -> anyhow::Result<bool> {
+    let preview = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
+    Ok(preview.keys_before == 0)
 }
 
 impl RestoredArchive {
-    pub(super) fn describe(&self, name: &str) -> String {
+    fn describe(&self, name: &str) -> String {
         match self {
             Self::Konsul(done) => format!("{}\n{}", self.describe_outcome(name), summary::describe(done)),
             Self::Consul(_) => self.describe_outcome(name),
@@ -219,13 +303,21 @@ fn restore_empty_host(
     })
 }
 
-/// Verifies an archive, and returns the question for the confirmation. A dry run describes it, and returns `None`. The server verifies
+/// What the verification of an archive has found.
+struct Preview {
+    /// The question for the confirmation.
+    question: String,
+    /// Whether the cluster is known to have no key that the restore would replace.
+    is_cluster_empty: bool,
+}
+
+/// Verifies an archive. A dry run describes it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
-pub(super) async fn verify_and_preview(
+async fn verify_and_preview(
     readable: &ArchiveFile,
     how: RestoreOptions,
     context: &Context,
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<Preview>> {
     let server = &context.client.servers()[0];
     if readable.format()? == ArchiveFormat::Consul {
         if how.dry_run {
@@ -235,21 +327,21 @@ pub(super) async fn verify_and_preview(
             )));
         }
         let index = consul::verify(readable)?.index;
-        return Ok(Some(format!(
-            "Restore the backup of index {index}? It replaces all keys of the cluster at {server}."
-        )));
+        let question = format!("Restore the backup of index {index}? It replaces all keys of the cluster at {server}.");
+        return Ok(Some(Preview { question, is_cluster_empty: false }));
     }
     let preview = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
     if !how.dry_run {
         if !how.yes {
             context.output.note(&summary::describe(&preview));
         }
-        return Ok(Some(format!(
+        let question = format!(
             "Restore the backup from {} ({})? It replaces the {} at {server} and releases all locks.",
             in_minutes(&preview.archive.created),
             count_with_noun(preview.keys, "key"),
             count_with_noun(preview.keys_before, "current key")
-        )));
+        );
+        return Ok(Some(Preview { question, is_cluster_empty: preview.keys_before == 0 }));
     }
     context.output.print_result(&preview, || {
         let left_out = omitted_keys_note(preview.keys_left_out);

@@ -101,7 +101,7 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
         let found_last = log_position(node.last);
         return Err(CommandError::refused(format!(
             "the plan is for node {node_id} with its last entry at index {} of term {}, but {} contains node {found_id} \
-             at index {} of term {}: create a new plan",
+             at index {} of term {}: run the command again",
             last.index,
             last.term,
             dir.display(),

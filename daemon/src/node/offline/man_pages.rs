@@ -37,7 +37,10 @@ fn render_daemon_page() -> io::Result<Vec<u8>> {
     for (code, meaning) in [
         ("0", "stopped as requested"),
         ("1", "failed; a restart may help"),
-        ("2", "the configuration is wrong, or this host has memory pages of more than 16 KiB"),
+        (
+            "2",
+            "the configuration is wrong, the data directory belongs to another user, or this host has memory pages of more than 16 KiB",
+        ),
         ("3", "the node was removed from its cluster"),
         ("4", "the node has left its cluster as requested; only under a service manager, otherwise 3"),
         ("5", "the log or the state needs a newer version: install it"),

@@ -159,7 +159,7 @@ fn a_new_cluster_shows_the_members_of_the_earlier_clusters_in_a_destination_and_
         Host { node: &cluster.nodes[0], dir: new.dir.clone() }.run_ok("snapshot backup");
     }
     let refusal = |line: &str| String::from_utf8(new.run(line).stderr).unwrap();
-    let advice = refusal("snapshot rollback --dry-run");
+    let advice = refusal("snapshot restore TO --dry-run");
     assert!(advice.contains("--allow-cluster-change --dry-run`") && !advice.contains("--of-cluster"), "{advice}");
     let choices = refusal("snapshot restore TO --allow-cluster-change --dry-run");
     assert!(choices.contains("1 key on n1") && choices.contains("0 keys on n1"), "{choices}");

@@ -78,9 +78,13 @@ impl Scene {
         let before = logged();
         self.round_trip.send_replace(ROUND_TRIP);
         let mut command = Command::new(program());
-        command
-            .env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node))
-            .args(["snapshot", "restore", &self.file, "--yes"]);
+        command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node)).args([
+            "snapshot",
+            "restore",
+            &self.file,
+            "--yes",
+            "--no-backup",
+        ]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         wait_until(words, || ensure(logged() > before, "not logged"));
         let end_of_log = || self.cluster.nodes[0].status().map(|status| status.node.last_log_index);
@@ -124,7 +128,8 @@ impl Scene {
         let is_restored = self.is_restored();
         let error = String::from_utf8_lossy(&output.stderr);
         println!("{step:?}: {}, {error}", output.status);
-        assert_eq!(output.status.success(), is_restored, "{step:?}: {error}");
+        // With 7, a server that the fault has stopped is missing from the comparison.
+        assert_eq!(matches!(output.status.code(), Some(0 | 7)), is_restored, "{step:?}: {error}");
         assert!(is_restored || error.contains("nothing was changed"), "{step:?}: {error}");
         let expected = [before + usize::from(is_restored); 2];
         wait_until("the journal and the audit agree", || {

@@ -99,14 +99,10 @@ impl Site {
     }
 
     fn force_recovery(&self) {
-        let (survivor, plan) = (self.server(), self.cluster.dir.join("plan.json"));
+        let survivor = self.server();
         self.cluster.assert_digests_equal();
         self.cluster.nodes.iter().for_each(Node::kill9);
-        fs::write(&plan, run_ok(survivor, &format!("--json recover plan {}", survivor.data_dir.display()))).unwrap();
-        run_ok(
-            survivor,
-            &format!("recover apply --plan {} --config {} --yes", plan.display(), survivor.config.display()),
-        );
+        crate::support::konsulctl::recover(&self.cluster, survivor);
         survivor.start();
     }
 
