@@ -369,8 +369,7 @@ pub(crate) fn value_from_file_content(content: Vec<u8>) -> Vec<u8> {
 
 /// Converts text with a byte order mark. Returns `None` for all other content.
 fn decode_bom_text(content: &[u8]) -> Option<Vec<u8>> {
-    let is_marked = matches!(content, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    if !is_marked {
+    if !text::has_byte_order_mark(content) {
         return None;
     }
     let text = text::decode(content).ok()?;

@@ -93,7 +93,7 @@ impl BackupConf {
     /// Parses the file as systemd does, and collects its mistakes. A file that systemd ignores as a whole has no values.
     pub(crate) fn parse(bytes: &[u8]) -> Self {
         let mut conf = Self { file_access: FileAccess::Readable, ..Self::default() };
-        let has_byte_order_mark = text::to_utf8(bytes).is_ok_and(|converted| converted != bytes);
+        let has_byte_order_mark = text::has_byte_order_mark(bytes);
         let has_null_bytes = bytes.contains(&0);
         if has_byte_order_mark || has_null_bytes {
             let text = "it begins with a byte order mark, or is in UTF-16, so systemd ignores settings; save it as plain UTF-8";

@@ -50,6 +50,7 @@ pub mod sync;
 pub mod text;
 pub mod text_formats;
 pub mod time;
+pub mod time_span;
 pub mod token;
 pub mod txn;
 pub mod unit_report;

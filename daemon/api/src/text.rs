@@ -3,23 +3,15 @@
 //! Editors and shells on Windows add a byte order mark, or write UTF-16. Line endings are not changed, because every reader of
 //! lines accepts both kinds. This module does not know where the bytes come from.
 
-use std::borrow::Cow;
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
 
-/// The length of the longest byte order mark.
-const BOM_BYTES_MAX: usize = 3;
-
-/// The reason why bytes are not text.
+/// The bytes are text in an old code page, damaged, or not text at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TextDecodeError {
-    /// The bytes are neither UTF-8 nor marked as another encoding: they are text in an old code page, or not text at all.
-    #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
-    InvalidUtf8 {
-        /// The number of the line, counted from 1.
-        line: usize,
-    },
-    /// The text ends with an incomplete character.
-    #[error("the text is in UTF-16, and a character of it is incomplete; save the file as UTF-8")]
-    TruncatedUtf16,
+#[error("line {line} is not {} text; save the file as UTF-8", encoding.name())]
+pub struct TextDecodeError {
+    /// The number of the line, counted from 1.
+    line: usize,
+    encoding: &'static Encoding,
 }
 
 /// Formats bytes as hexadecimal digits.
@@ -44,109 +36,61 @@ pub fn from_hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Encoding {
-    Utf8,
-    Utf16Little,
-    Utf16Big,
-}
-
-impl Encoding {
-    /// Returns the encoding of a text that begins with `head`, and the length of its byte order mark.
-    fn detect(head: &[u8]) -> (Encoding, usize) {
-        match head {
-            [0xef, 0xbb, 0xbf, ..] => (Encoding::Utf8, 3),
-            [0xff, 0xfe, ..] => (Encoding::Utf16Little, 2),
-            [0xfe, 0xff, ..] => (Encoding::Utf16Big, 2),
-            // Every text that is read here begins with an ASCII character, and none contains a zero character.
-            [first, 0, ..] if *first != 0 => (Encoding::Utf16Little, 0),
-            [0, second, ..] if *second != 0 => (Encoding::Utf16Big, 0),
-            _ => (Encoding::Utf8, 0),
-        }
-    }
-}
-
-/// Converts the bytes of a text file to UTF-8, piece by piece.
-#[derive(Debug, Default)]
+/// Decodes a text file piece by piece. It is UTF-8, unless a byte order mark names another encoding.
+#[derive(Debug)]
 pub struct Decoder {
-    /// The encoding; `None` until enough bytes have arrived to detect it.
-    encoding: Option<Encoding>,
-    /// The beginning of a byte order mark or of a character. The next piece completes it.
-    incomplete_bytes: Vec<u8>,
+    decoder: encoding_rs::Decoder,
+    line: usize,
+}
+
+impl Default for Decoder {
+    fn default() -> Decoder {
+        Decoder { decoder: UTF_8.new_decoder(), line: 1 }
+    }
 }
 
 impl Decoder {
-    /// Returns the next piece as UTF-8. Text that is already UTF-8 is not validated.
-    pub fn push<'p>(&mut self, piece: &'p [u8]) -> Result<Cow<'p, [u8]>, TextDecodeError> {
-        let mut bytes = Cow::Borrowed(piece);
-        if !self.incomplete_bytes.is_empty() {
-            self.incomplete_bytes.extend_from_slice(piece);
-            bytes = Cow::Owned(std::mem::take(&mut self.incomplete_bytes));
-        }
-        if self.encoding.is_none() && bytes.len() < BOM_BYTES_MAX {
-            self.incomplete_bytes = bytes.into_owned();
-            return Ok(Cow::Borrowed(&[]));
-        }
-        self.convert_to_utf8(bytes)
+    /// Returns the text of the next piece. An incomplete character at its end is held back.
+    pub fn push(&mut self, piece: &[u8]) -> Result<String, TextDecodeError> {
+        self.decode(piece, false)
     }
 
-    /// Returns the bytes that were still held back at the end of the text.
-    pub fn finish(mut self) -> Result<Vec<u8>, TextDecodeError> {
-        let held = std::mem::take(&mut self.incomplete_bytes);
-        let last = self.convert_to_utf8(Cow::Owned(held))?.into_owned();
-        if self.incomplete_bytes.is_empty() { Ok(last) } else { Err(TextDecodeError::TruncatedUtf16) }
+    /// Returns the text of the last piece, which may be empty.
+    pub fn finish(mut self, piece: &[u8]) -> Result<String, TextDecodeError> {
+        self.decode(piece, true)
     }
 
-    /// Converts a piece. The first one determines the encoding, and loses its byte order mark. An incomplete character of UTF-16 at the
-    /// end is held back for the next piece.
-    fn convert_to_utf8<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, TextDecodeError> {
-        let (encoding, bom_len) = match self.encoding {
-            Some(known) => (known, 0),
-            None => Encoding::detect(&bytes),
-        };
-        self.encoding = Some(encoding);
-        let unit_from_bytes = match encoding {
-            Encoding::Utf8 => {
-                return Ok(match bytes {
-                    Cow::Borrowed(bytes) => Cow::Borrowed(&bytes[bom_len..]),
-                    Cow::Owned(mut bytes) => {
-                        bytes.drain(..bom_len);
-                        Cow::Owned(bytes)
-                    }
-                });
-            }
-            Encoding::Utf16Little => u16::from_le_bytes,
-            Encoding::Utf16Big => u16::from_be_bytes,
-        };
-        let (pairs, odd) = bytes[bom_len..].as_chunks::<2>();
-        let mut units: Vec<u16> = pairs.iter().map(|pair| unit_from_bytes(*pair)).collect();
-        // A high surrogate is held back until the low surrogate arrives.
-        let mut held_from = bytes.len() - odd.len();
-        if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
-            units.pop();
-            held_from -= 2;
+    fn decode(&mut self, piece: &[u8], is_last: bool) -> Result<String, TextDecodeError> {
+        let bytes_max = self.decoder.max_utf8_buffer_length_without_replacement(piece.len());
+        let mut text = String::with_capacity(bytes_max.expect("the piece fits into memory"));
+        let (result, _read) = self.decoder.decode_to_string_without_replacement(piece, &mut text, is_last);
+        self.line += text.matches('\n').count();
+        match result {
+            DecoderResult::InputEmpty => Ok(text),
+            DecoderResult::Malformed(..) => Err(TextDecodeError { line: self.line, encoding: self.decoder.encoding() }),
+            DecoderResult::OutputFull => unreachable!("the text has space for the longest result"),
         }
-        self.incomplete_bytes = bytes[held_from..].to_vec();
-        String::from_utf16(&units)
-            .map(|text| Cow::Owned(text.into_bytes()))
-            .map_err(|_half| TextDecodeError::TruncatedUtf16)
     }
-}
-
-/// Converts the bytes of a text file to UTF-8. The result is not validated, because a certificate may have comments in any encoding.
-pub fn to_utf8(bytes: &[u8]) -> Result<Vec<u8>, TextDecodeError> {
-    let mut decoder = Decoder::default();
-    let mut all = decoder.push(bytes)?.into_owned();
-    all.extend(decoder.finish()?);
-    Ok(all)
 }
 
 /// Decodes the text of a file.
 pub fn decode(bytes: &[u8]) -> Result<String, TextDecodeError> {
-    String::from_utf8(to_utf8(bytes)?).map_err(|error| {
-        let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        TextDecodeError::InvalidUtf8 { line: 1 + good.iter().filter(|byte| **byte == b'\n').count() }
-    })
+    Decoder::default().finish(bytes)
+}
+
+/// Converts the bytes of a file to UTF-8 without a byte order mark. UTF-8 is not validated, because a certificate may have comments in any
+/// encoding.
+pub fn to_utf8(bytes: &[u8]) -> Result<Vec<u8>, TextDecodeError> {
+    match Encoding::for_bom(bytes) {
+        None => Ok(bytes.to_vec()),
+        Some((encoding, mark_bytes)) if encoding == UTF_8 => Ok(bytes[mark_bytes..].to_vec()),
+        Some(_) => decode(bytes).map(String::into_bytes),
+    }
+}
+
+/// Returns whether the bytes begin with a byte order mark.
+pub fn has_byte_order_mark(bytes: &[u8]) -> bool {
+    Encoding::for_bom(bytes).is_some()
 }
 
 /// Decodes a PEM file, whose comments may have any encoding. A block begins on a line of its own afterwards, also if `cat` has joined
@@ -216,17 +160,15 @@ mod tests {
                 marked.clone().into_bytes(),
                 encode_as_utf16(&marked, u16::to_le_bytes),
                 encode_as_utf16(&marked, u16::to_be_bytes),
-                encode_as_utf16(text, u16::to_le_bytes),
-                encode_as_utf16(text, u16::to_be_bytes),
             ];
             for file in files {
                 assert_eq!(decode(&file).as_deref(), Ok(text), "{file:x?}");
                 for step in 1..=file.len() {
                     let mut decoder = Decoder::default();
-                    let mut found = Vec::new();
-                    file.chunks(step).for_each(|piece| found.extend_from_slice(&decoder.push(piece).unwrap()));
-                    found.extend(decoder.finish().unwrap());
-                    assert_eq!(found, text.as_bytes(), "{file:x?} in steps of {step}");
+                    let mut found = String::new();
+                    file.chunks(step).for_each(|piece| found.push_str(&decoder.push(piece).unwrap()));
+                    found.push_str(&decoder.finish(&[]).unwrap());
+                    assert_eq!(found, text, "{file:x?} in steps of {step}");
                 }
             }
         }
@@ -234,14 +176,16 @@ mod tests {
 
     #[test]
     fn invalid_text_is_reported_with_its_cause() {
-        assert_eq!(decode(b"a\nb\ncaf\xe9"), Err(TextDecodeError::InvalidUtf8 { line: 3 }));
-        assert_eq!(decode(b"\xff\xfea\0b"), Err(TextDecodeError::TruncatedUtf16));
-        assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(TextDecodeError::TruncatedUtf16), "half of a pair at the end");
-        assert_eq!(
-            decode(b"\xff\xfe\x3d\xd8a\0"),
-            Err(TextDecodeError::TruncatedUtf16),
-            "half of a pair before something else"
-        );
+        let table: [(&[u8], &str); 4] = [
+            (b"a\nb\ncaf\xe9", "line 3 is not UTF-8 text"),
+            (b"\xff\xfea\0\n\0b", "line 2 is not UTF-16LE text"),
+            // Half of a surrogate pair, at the end and before something else.
+            (b"\xfe\xff\xd8\x3d", "line 1 is not UTF-16BE text"),
+            (b"\xff\xfe\x3d\xd8a\0", "line 1 is not UTF-16LE text"),
+        ];
+        for (bytes, cause) in table {
+            assert_eq!(decode(bytes).unwrap_err().to_string(), format!("{cause}; save the file as UTF-8"));
+        }
         assert_eq!(to_utf8(b"\xef\xbb\xbfcaf\xe9"), Ok(b"caf\xe9".to_vec()), "comments may be in any encoding");
     }
 

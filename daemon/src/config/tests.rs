@@ -138,11 +138,11 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
     for key in KEYS {
         let value = key.default_or_example;
         let plain = value.trim_matches('"').replace('_', if value.starts_with('"') { "_" } else { "" });
-        let given = env::read([(key.env_variable(), plain.clone())]);
+        let given = env::read([(key.env_variable(), plain.clone())]).layer;
         assert!(given.problems.is_empty(), "{}: {:?}", key.env_variable(), given.problems);
         let flag = format!("{}={plain}", key.path);
         let args = Args::try_parse_from(["konsuld", "--set", &flag]).unwrap();
-        let (by_flag, problems) = args.settings();
+        let Layer { assignments: by_flag, problems, .. } = args.settings();
         assert!(problems.is_empty(), "{flag}: {problems:?}");
         for given in [&given.assignments[0], &by_flag[0]] {
             let from_file = key.kind.parse_value(&raw::parse_toml_value(value).unwrap());
@@ -350,7 +350,7 @@ fn a_node_with_certificate_files_that_also_accepts_plain_connections_has_no_clus
 }
 
 #[test]
-fn durations_are_written_as_in_the_api_or_with_a_space_before_the_unit() {
+fn durations_are_written_as_on_the_command_line_and_rounded_up() {
     let audit_keep_ms = |text: &str| {
         let config = run_case(&format!("[cluster]\naudit_keep = \"{text}\"\n"));
         config.ok().map(|config| config.cluster.audit_keep.as_millis())
@@ -358,11 +358,11 @@ fn durations_are_written_as_in_the_api_or_with_a_space_before_the_unit() {
     let of_api =
         [("1m30s", 90_000), ("1.5h", 5_400_000), ("72h0m0s", 259_200_000), ("0", 0), ("2000µs", 2), ("1ns", 1)];
     for (text, ms) in
-        of_api.into_iter().chain([("250ms", 250), ("10 s", 10_000), ("05m ", 300_000), ("90d", 7_776_000_000)])
+        of_api.into_iter().chain([("1d 1min", 86_460_000), ("10 s", 10_000), ("05m ", 300_000), ("90d", 7_776_000_000)])
     {
         assert_eq!(audit_keep_ms(text), Some(ms), "{text}");
     }
-    for text in ["", "10", "s", "-1s", "1 0s", "1m30", "1d1h", "3651d", "87601h", "9999999999h"] {
+    for text in ["", "10", "s", "-1s", "1 0s", "1m30", "3651d", "87601h", "9999999999h"] {
         assert_eq!(audit_keep_ms(text), None, "{text}");
     }
 }

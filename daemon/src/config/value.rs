@@ -7,6 +7,7 @@ use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
 use crate::tls::{TlsVersion, is_node_name};
 use ipnet::IpNet;
+use konsul_api::time_span;
 use konsul_net::WebProxy;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -32,7 +33,7 @@ pub(crate) enum Kind {
         min: u64,
         max: u64,
     },
-    /// A duration such as `10s`, `250ms` or `1m30s`.
+    /// A duration such as `10s`, `250ms` or `1h 30min`.
     Duration {
         min_ms: u64,
         max_ms: u64,
@@ -238,7 +239,8 @@ impl Kind {
             (Kind::Bytes { min, max }, RawValue::Text(text)) => {
                 parse_size_bytes(text).and_then(|bytes| number_in_range(bytes, min, max))
             }
-            (Kind::Duration { min_ms, max_ms }, RawValue::Text(text)) => parse_duration_ms(text)
+            (Kind::Duration { min_ms, max_ms }, RawValue::Text(text)) => time_span::parse(text)
+                .and_then(rounded_up_to_millis)
                 .filter(|ms| (min_ms..=max_ms).contains(ms))
                 .map(|ms| Value::Duration(Duration::from_millis(ms))),
             (Kind::Path, RawValue::Text(text)) if text.starts_with('~') => {
@@ -423,17 +425,9 @@ fn parse_size_bytes(text: &str) -> Option<u64> {
     number.replace('_', "").parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have whole days, `7d`, and a space before the unit,
-/// `10 s`.
-fn parse_duration_ms(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    if unit.trim_end() == "d"
-        && let Ok(days) = number.trim_end().parse::<u64>()
-    {
-        return days.checked_mul(DAY_MS);
-    }
-    let nanos = konsul_api::duration::parse(&[number.trim_end(), unit.trim_end()].concat()).ok()?;
-    Some(u64::try_from(nanos).ok()?.div_ceil(1_000_000))
+/// Rounds up, because 0 often means that something is off.
+fn rounded_up_to_millis(duration: Duration) -> Option<u64> {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).ok()
 }
 
 const DAY_MS: u64 = 24 * 3_600_000;

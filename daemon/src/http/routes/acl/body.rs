@@ -210,7 +210,7 @@ fn parse_time(value: Value<'_>, place: FieldContext) -> Result<Option<(u64, Stri
     let Some(time_ms) = parse_rfc3339(&text) else {
         return Err(JsonError::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z")));
     };
-    Ok(Some((time_ms, utc_offset(&text).to_owned())))
+    Ok(Some((time_ms, utc_offset(&text))))
 }
 
 #[cfg(test)]
