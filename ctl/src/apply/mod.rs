@@ -6,7 +6,7 @@ pub(crate) mod init;
 mod permissions;
 pub(crate) mod plan;
 mod scope;
-pub(crate) mod validate;
+mod validate;
 
 use crate::{
     client::{ApiRequest, ClientError, path::Path},
@@ -21,7 +21,7 @@ use konsul_api::{
     catalog::has_masked_password,
 };
 use plan::ApplyStep;
-use validate::ServerSideValidator;
+use validate::validate;
 
 /// Maximum number of stray files that are named.
 const LISTED_IGNORED_FILES_MAX: usize = 10;
@@ -33,28 +33,20 @@ pub(crate) struct Differences {
 }
 
 /// Returns all differences, in the order in which they are removed. Fails if the server would refuse one of the files.
-pub(crate) async fn find_differences(
-    directory: &ConfigDirectory,
-    validator: &ServerSideValidator<'_>,
-    context: &Context,
-) -> anyhow::Result<Differences> {
-    let mut steps = Box::pin(permissions::plan(directory, validator, context)).await?;
+pub(crate) async fn find_differences(directory: &ConfigDirectory, context: &Context) -> anyhow::Result<Differences> {
+    let mut steps = Box::pin(permissions::plan(directory, context)).await?;
     for wanted in &directory.external_services {
-        steps.extend(plan_external_service(wanted, validator, context).await?);
+        steps.extend(plan_external_service(wanted, context).await?);
     }
-    validator.check_longest_key(directory).await?;
+    validate::check_longest_key(directory, context).await?;
     let entries = cluster::read_entries(directory, context).await?;
     steps.extend(plan::plan(directory, &entries));
-    validator.check_largest_value(&steps).await?;
+    validate::check_largest_value(&steps, context).await?;
     Ok(Differences { steps, unappliable_files: cluster::unappliable_files(directory, &entries, context).await? })
 }
 
 /// Returns the step that registers a service, unless the catalog has it.
-async fn plan_external_service(
-    wanted: &ExternalService,
-    validator: &ServerSideValidator<'_>,
-    context: &Context,
-) -> anyhow::Result<Option<ApplyStep>> {
+async fn plan_external_service(wanted: &ExternalService, context: &Context) -> anyhow::Result<Option<ApplyStep>> {
     let rows = wanted.read_stored(&context.client).await?;
     // The description of the registered service, for the diff.
     let mut stored = None;
@@ -73,7 +65,7 @@ async fn plan_external_service(
         stored = Some(description);
     }
     let request = ApiRequest::post(VALIDATION_PATH).json(&wanted.registration(&rows)?)?;
-    validator.validate::<bool>(&request, format!("{}: {}", scope::MANIFEST_FILE, wanted.label())).await?;
+    validate::<bool>(&request, format!("{}: {}", scope::MANIFEST_FILE, wanted.label()), context).await?;
     Ok(Some(ApplyStep::Register { label: wanted.label(), stored, wanted: Box::new(wanted.clone()) }))
 }
 

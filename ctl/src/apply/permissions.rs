@@ -3,32 +3,15 @@
 use super::{
     directory::{AclFile, ConfigDirectory},
     plan::{ApplyStep, DesiredAclObject, StoredAclObject},
-    validate::ServerSideValidator,
+    validate::validate,
 };
 use crate::{acl::warn_about_patterns, client::ApiRequest, context::Context, exit::usage_error};
 use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap, HashSet};
-
-/// The fields of a role, as the server spells them.
-const ROLE_FIELDS: [&str; 9] = [
-    "ID",
-    "Name",
-    "Description",
-    "Policies",
-    "ServiceIdentities",
-    "NodeIdentities",
-    "Hash",
-    "CreateIndex",
-    "ModifyIndex",
-];
+use std::collections::{HashMap, HashSet};
 
 /// Returns the steps for policies, and then those for roles, so that a role never lacks its policies. Fails if a file is invalid.
-pub(crate) async fn plan(
-    directory: &ConfigDirectory,
-    validator: &ServerSideValidator<'_>,
-    context: &Context,
-) -> anyhow::Result<Vec<ApplyStep>> {
+pub(crate) async fn plan(directory: &ConfigDirectory, context: &Context) -> anyhow::Result<Vec<ApplyStep>> {
     if directory.acl_files.is_empty() {
         return Ok(Vec::new());
     }
@@ -47,12 +30,8 @@ pub(crate) async fn plan(
             (cluster_policy.as_ref().map(stored_policy), wanted_policy(name, file, cluster_policy))
         } else {
             let file_error = |why: String| usage_error(format!("{}: {why}", file.path.display()));
-            // The server parses the role, unless its version is too old for that.
             let request = ApiRequest::post("/v1/internal/validate/role").bytes(file.text.clone());
-            let role = match validator.validate(&request, file.path.display()).await? {
-                Some(role) => role,
-                None => parse_role_locally(&file.text).map_err(file_error)?,
-            };
+            let role = validate(&request, file.path.display(), context).await?;
             let stored = roles_by_name.get(name).copied().map(stored_role);
             (stored, wanted_role(name, role, directory, &policy_ids).map_err(file_error)?)
         };
@@ -62,7 +41,7 @@ pub(crate) async fn plan(
         // A role was validated when it was parsed. A policy is validated only if it has changed.
         if *kind == "policy" {
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
-            validator.validate::<bool>(&request, file.path.display()).await?;
+            validate::<bool>(&request, file.path.display(), context).await?;
             warn_about_patterns(&file.path.display().to_string(), &file.text, context);
         }
         steps.push(ApplyStep::WriteAcl { subject: subject.clone(), stored, wanted });
@@ -137,16 +116,6 @@ fn without_generated_fields(mut role: Role) -> Value {
     content
 }
 
-/// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each field.
-fn parse_role_locally(text: &str) -> Result<Role, String> {
-    let wrong = |error: serde_json::Error| format!("not a role in JSON: {error}");
-    let fields: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;
-    match fields.keys().find(|name| !ROLE_FIELDS.contains(&name.as_str())) {
-        Some(name) => Err(format!("the member {name:?} is unknown; a role has {}", ROLE_FIELDS.join(", "))),
-        None => serde_json::from_str(text).map_err(wrong),
-    }
-}
-
 /// Writes a policy or a role. Returns `false` if it was changed since it was read.
 pub(crate) async fn write_if_unchanged(
     kind: &str,
@@ -172,7 +141,7 @@ mod tests {
 
     fn normalized_role_text(text: &str) -> Result<String, String> {
         let ids = [("web".to_owned(), "7a".to_owned())].into();
-        Ok(wanted_role("r", parse_role_locally(text)?, &ConfigDirectory::default(), &ids)?.text)
+        Ok(wanted_role("r", serde_json::from_str(text).expect("a role"), &ConfigDirectory::default(), &ids)?.text)
     }
 
     #[test]
@@ -186,11 +155,10 @@ mod tests {
     }
 
     #[test]
-    fn a_role_file_with_an_unknown_policy_an_unknown_field_or_another_name_is_refused() {
+    fn a_role_file_with_an_unknown_policy_or_another_name_is_refused() {
         for (file, why) in [
             (r#"{"Name":"r","Policies":[{"Name":"wbe"}]}"#, "has the policy \"wbe\""),
             (r#"{"Name":"r","Policies":[{"ID":"8"}]}"#, "no policy has the ID"),
-            (r#"{"Name":"r","policies":[]}"#, "is unknown"),
             (r#"{"Name":"other"}"#, "the member Name"),
         ] {
             assert!(normalized_role_text(file).is_err_and(|error| error.contains(why)), "{file}");

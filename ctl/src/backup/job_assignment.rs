@@ -89,7 +89,11 @@ pub(crate) async fn report_settings(
 }
 
 async fn report_if_leader_is_known(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
-    Ok(has_leader(context).await? && host_settings::report(settings, context).await?)
+    let is_leader_known = has_leader(context).await?;
+    if is_leader_known {
+        host_settings::report(settings, context).await?;
+    }
+    Ok(is_leader_known)
 }
 
 /// Returns why the host of the answering node skips this job in this destination, or `None` if it does the job. A host that keeps its own
@@ -156,7 +160,7 @@ fn can_do_job(
     status: &ClusterStatus,
 ) -> bool {
     let BackupSettings { destination, own_copy, log, .. } = &server.settings;
-    // A leader of an earlier version reports nothing, and acts in any case.
+    // A leader that has not reported its settings yet acts in any case, unless it has joined after the first such report.
     if destination.is_none() {
         return is_leader(status, server.id) && !server.must_report;
     }

@@ -11,7 +11,6 @@ use konsul_api::{
 #[derive(Debug)]
 pub(crate) struct LiveClusterInfo {
     pub(crate) cluster_id: String,
-    /// Nodes before version 0.7.0 do not report it.
     pub(crate) epoch: Option<u32>,
     /// The name of the node.
     pub(crate) node_name: String,

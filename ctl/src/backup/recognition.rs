@@ -284,7 +284,7 @@ impl DestinationRecords {
         report::send_observation(DestinationObservation { saved_index, reset, ..self.observation() }, context).await
     }
 
-    /// Reports the archives that retention is about to remove, so that the jobs of version 0.6.0 do not expect them.
+    /// Reports the archives that retention is about to remove, so that a job which has read the records earlier does not miss them.
     pub(crate) async fn report_removal(&self, indexes: &[u64], context: &Context) -> anyhow::Result<()> {
         let removed_indexes: Vec<u64> =
             self.recorded().map(|backup| backup.index).filter(|index| indexes.contains(index)).collect();

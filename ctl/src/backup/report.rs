@@ -68,13 +68,10 @@ pub(crate) async fn set_failure_causes(
     }
 }
 
-/// Reports facts about the destination. A node of an earlier version does not record them.
+/// Reports facts about the destination.
 pub(crate) async fn send_observation(observed: DestinationObservation, context: &Context) -> anyhow::Result<()> {
     let report = BackupReport { kind: BackupOperation::Settings, observed: Some(observed), ..BackupReport::default() };
-    match context.client.send_for_json::<BackupStatus>(&ApiRequest::put(BACKUP_PATH).json(&report)?).await {
-        Err(error) if error.status() != Some(400) => Err(error.into()),
-        Ok(_) | Err(_) => Ok(()),
-    }
+    send(&report, context).await
 }
 
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {

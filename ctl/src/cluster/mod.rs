@@ -35,8 +35,7 @@ pub(crate) async fn fetch_health(client: &Client, path: &str) -> anyhow::Result<
 /// Returns what fails now, or `None` if the server does not report it. Also answers without a leader.
 pub(crate) async fn fetch_problems(client: &Client) -> Option<Problems> {
     let path = Path::new("/v1/cluster/problems").with_flag("stale", true);
-    // An older server does not judge.
-    client.get(path).await.ok().filter(|response: &Problems| !response.headline.is_empty())
+    client.get(path).await.ok()
 }
 
 /// Waits until a host that has just joined has started again as an agent, so that the next command does not meet the ending process. Returns

@@ -161,12 +161,6 @@ async fn export(context: &Context) -> anyhow::Result<Exit> {
             .output
             .warn("this server presents https.cert_file; if another CA has issued it, clients need that CA instead");
     }
-    if certificates.iter().any(|certificate| certificate.is_empty()) {
-        anyhow::bail!(
-            "this server has an older version, which does not return the CA certificates: upgrade it, or \
-             use another one"
-        );
-    }
     context.output.print_result(&certificates, || certificates.join("\n"))
 }
 

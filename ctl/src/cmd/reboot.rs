@@ -262,9 +262,6 @@ impl Candidate<'_> {
         let reason = match self.check_and_take_lock().await {
             Ok(verdict) => return Ok(verdict),
             Err(error) if is_transient(&error) => error.to_string(),
-            Err(error) if is_unknown_route(&error) => {
-                "this host or its server still runs a version before 0.6.0".to_owned()
-            }
             Err(error) => return Err(error),
         };
         Ok(RebootVerdict::no_reboot(reason))
@@ -345,8 +342,8 @@ impl Candidate<'_> {
                 Err(error) => anyhow::Error::from(error),
             };
             let status = self.context.client.get::<ClusterStatus>("/v1/cluster/status").await;
-            // A host without a cluster, or with servers of an earlier version, holds no lock.
-            if is_unknown_route(&error) || status.is_ok_and(|status| status.node.waiting.is_some()) {
+            // A host without a cluster holds no lock.
+            if status.is_ok_and(|status| status.node.waiting.is_some()) {
                 return Ok(Exit::Done);
             }
             if !is_transient(&error) {
@@ -378,10 +375,6 @@ impl Candidate<'_> {
             self.context.output.warn(MAY_BE_EXPECTED);
         }
     }
-}
-
-fn is_unknown_route(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ClientError>().is_some_and(|error| error.status() == Some(404))
 }
 
 fn was_reboot_ineffective() -> bool {

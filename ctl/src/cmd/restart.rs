@@ -18,7 +18,6 @@ use crate::{
     exit::Exit,
     output::yes_no,
 };
-use hyper::StatusCode;
 use konsul_api::{
     availability::Quorum,
     cluster::{ClusterStatus, LeaderTransferResponse, RestartPermit},
@@ -141,7 +140,7 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     })
 }
 
-/// Returns none for a client that is no administrator, with servers of an earlier version, and during an outage. A restart of Konsul alone
+/// Returns none for a client that is no administrator, and during an outage. A restart of Konsul alone
 /// interrupts no service, so the verdict does not depend on them.
 async fn interrupted_services(context: &Context) -> Vec<String> {
     if !matches!(context.client.servers(), [ServerAddress::Unix(_)]) {
@@ -197,8 +196,6 @@ async fn decide_and_take_lock(args: &CanRestartArgs, context: &Context) -> anyho
     match context.client.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
         // The node that restarted before this one may have stopped since the first check.
         Ok(_permit) => check_majority(context).await,
-        // An older daemon has no restart lock, and this restart is meant to replace it.
-        Err(ClientError::ErrorStatus { status: StatusCode::NOT_FOUND, .. }) => Ok(verdict),
         Err(ClientError::ErrorStatus { text, .. }) => {
             Ok(RestartDecision { can_restart: false, reason: text, ..verdict })
         }

@@ -102,7 +102,7 @@ impl fmt::Display for LossKind {
 #[serde(from = "StoredLosses", into = "StoredLosses")]
 pub(crate) struct Losses(BTreeMap<LossKind, BTreeMap<String, BTreeSet<String>>>);
 
-/// Two lists of equal length, because 0.4.0 reads and writes only the first.
+/// Two lists of equal length, of which a record of 0.4.0 has only the first.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredLosses {

@@ -87,7 +87,7 @@ pub(crate) struct AcceptedLosses {
     /// Whether the operator has accepted losses of all kinds.
     pub(super) accepts_losses: bool,
     pub(super) accepted_kinds: BTreeSet<LossKind>,
-    /// An index of Konsul at or after the last switch, by which `back` recognizes new sessions. Hosts with 0.6.0 drop it.
+    /// An index of Konsul at or after the last switch, by which `back` recognizes new sessions. Earlier records lack it.
     pub(super) switched_index: Option<u64>,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct MigrationState {
     pub(crate) failure: Option<String>,
     /// The time from the first step of the last attempt that paused clients to its decision. The hosts report the whole pause.
     pub(crate) pause_ms: Option<u64>,
-    /// Only in the step `Switched`, which 0.4.0 can read. The next attempt clears it.
+    /// Only in the step `Switched`. The next attempt clears it.
     pub(super) ending: Option<FinishPhase>,
 }
 

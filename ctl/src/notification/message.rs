@@ -62,7 +62,7 @@ pub(super) struct ProblemEntry {
     pub(super) severity: Severity,
     /// The problem and its reason in words.
     pub(super) text: String,
-    /// What fails where, in a few words. Empty if the program of the server is older than this one.
+    /// What fails where, in a few words.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) title: String,
     /// Milliseconds since 1970.

@@ -375,8 +375,6 @@ impl<'c> Notifier<'c> {
                 Ok(ClusterCondition::Problems { node, is_leader, problems: Box::new(found) })
             }
             Err(error) if error.is_leaderless() => Ok(self.leaderless_outage(&status)),
-            // The program of the node may be older than this one until it is restarted.
-            Err(error) if error.status() == Some(404) => Ok(ClusterCondition::NothingToReport),
             Err(error) => Err(error.into()),
         }
     }

@@ -53,11 +53,7 @@ impl ResolutionEvidence {
             services: services.into_iter().map(|service| service.name).collect(),
             hosts: hosts.into_iter().map(|host| host.name).collect(),
             members: status.members,
-            links: match fetch_links(client).await {
-                // The server is older than links.
-                Err(error) if error.status() == Some(404) => Vec::new(),
-                links => links?,
-            },
+            links: fetch_links(client).await?,
             responding_node: status.node.name,
         })
     }

@@ -1,7 +1,6 @@
 //! The size and the checksum of a stored file, which are a part of its name. They show damage without the key of an encrypted file.
 //!
-//! A second file with checksums would double the requests to a bucket, and earlier versions would not remove it. They ignore this part of
-//! a name.
+//! A second file with checksums would double the requests to a bucket.
 
 use crate::format::checksum::Checksum;
 use std::fmt;

@@ -6,7 +6,7 @@ use konsul_api::cluster::ClusterStatus;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct History {
     pub(crate) cluster_id: String,
-    /// `None`: each epoch of the cluster. Nodes before version 0.7.0 do not report theirs.
+    /// `None`: each epoch of the cluster.
     pub(crate) epoch: Option<u32>,
 }
 

@@ -302,7 +302,7 @@ async fn list_permitted_tokens(permission: &PermissionArgs, context: &Context) -
     permission.resource_and_access()?;
     let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;
-    // Earlier servers have no links, and the client may not be allowed to list them.
+    // The client may not be allowed to list the links.
     let links = fetch_links(&context.client).await.unwrap_or_default();
     for link in links.into_iter().filter(|link| link.incoming.is_some()) {
         let name = link.datacenter;

@@ -9,6 +9,7 @@ use crate::{
     format::duration::now_ms,
     output,
 };
+use anyhow::Context as _;
 use konsul_api::{
     acl::{PermissionDenial, Token},
     headers,
@@ -28,7 +29,7 @@ pub(crate) struct RefusalsArgs {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
     #[arg(long)]
     as_policy: bool,
-    /// With --json: print an object with the list as `refusals`, and the start of its period as `since` (null if a server is older)
+    /// With --json: print an object with the list as `refusals`, and the start of its period as `since`
     #[arg(long, conflicts_with = "as_policy")]
     with_period: bool,
 }
@@ -37,7 +38,8 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
     let response = context.client.send_expecting_success(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 =
         response.header(headers::DROPPED_DENIAL_COUNT).and_then(|count| count.parse().ok()).unwrap_or(0);
-    let unreached = response.header(headers::UNREACHED_SERVERS).map(str::to_owned);
+    let unreached = response.header(headers::UNREACHED_SERVERS);
+    let unreached = unreached.context("the response does not say which servers have answered")?.to_owned();
     let since = response.header(headers::DENIALS_RECORDED_SINCE).map(str::to_owned);
     let refusals: Vec<PermissionDenial> = response.json().await?;
     if forgotten > 0 {
@@ -48,7 +50,7 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
     }
     let silent = silent_agents::fetch_names(context).await?;
     // The header is empty if all servers have answered.
-    let is_complete = unreached.as_deref() == Some("") && silent.is_empty();
+    let is_complete = unreached.is_empty() && silent.is_empty();
     let text_if_empty = if is_complete { "nothing was refused" } else { "no refusal is known" };
     if args.as_policy {
         print_policies(&refusals, context)?;
@@ -58,30 +60,20 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
         context.output.print_result(&result, || refusals_table(&refusals, &descriptions, text_if_empty))?;
     }
     context.output.note(&describe_period(since.as_deref()));
-    require_complete(unreached.as_deref(), &silent, context)
+    require_complete(&unreached, &silent)
 }
 
 fn describe_period(since: Option<&str>) -> String {
-    let Some(since) = since else {
-        return "The period that this covers is unknown, because a server runs an older version.".to_owned();
-    };
+    let Some(since) = since else { return "The period that this covers is unknown.".to_owned() };
     let since = output::with_age(since, now_ms());
     format!("This covers the time since {since}, when the list was cleared or a server started.")
 }
 
-/// Fails if the list lacks the refusals of a server or an agent. `unreached` names the missing servers, and is `None` if the answering
-/// server is too old to report them. `silent` names the missing agents.
-fn require_complete(unreached: Option<&str>, silent: &[String], context: &Context) -> anyhow::Result<Exit> {
-    match unreached {
-        Some("") => {}
-        Some(names) => {
-            let text =
-                format!("the list is incomplete: these servers did not answer, or run an older version: {names}");
-            return Err(ExitError::with_code(Exit::PartlyDone, text));
-        }
-        None => {
-            context.output.note("this server runs an older version and lists only its own; run this on each server")
-        }
+/// Fails if the list lacks the refusals of a server or an agent. `unreached` names the missing servers, and `silent` the missing agents.
+fn require_complete(unreached: &str, silent: &[String]) -> anyhow::Result<Exit> {
+    if !unreached.is_empty() {
+        let text = format!("the list is incomplete: these servers did not answer: {unreached}");
+        return Err(ExitError::with_code(Exit::PartlyDone, text));
     }
     if !silent.is_empty() {
         let text = format!("the list is incomplete: these agents are silent: {}", silent.join(", "));

@@ -9,7 +9,6 @@ use crate::{
         find_differences, init, is_retryable,
         plan::{ApplyStep, StepId},
         read_directory,
-        validate::ServerSideValidator,
     },
     client::ClientError,
     context::Context,
@@ -105,8 +104,7 @@ pub(crate) async fn run_diff(diff: &DiffArgs, context: &Context) -> anyhow::Resu
 
 async fn show_differences(diff: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
     let directory = read_directory(&diff.directory, diff.literal, context).await?;
-    let Differences { steps, unappliable_files } =
-        find_differences(&directory, &ServerSideValidator::new(context), context).await?;
+    let Differences { steps, unappliable_files } = find_differences(&directory, context).await?;
     let style = StepStyle { will_be_applied: false, hides_values: diff.hide_values };
     let printed = show::print_steps(&steps, style, context).await;
     match printed.and_then(|()| show::print_skipped(&unappliable_files, context)) {
@@ -153,11 +151,10 @@ pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<
         return context.output.print_result(&serde_json::json!({ "keys": count }), || shown);
     }
     let directory = read_directory(&apply.directory, apply.literal, context).await?;
-    let validator = ServerSideValidator::new(context);
     let mut progress = ApplyProgress::default();
     let mut outage_deadline = None;
     loop {
-        match Box::pin(try_apply(apply, &directory, &validator, &mut progress, context)).await {
+        match Box::pin(try_apply(apply, &directory, &mut progress, context)).await {
             Ok(true) => break,
             // Another client has changed something, so the cluster answers.
             Ok(false) => outage_deadline = None,
@@ -199,11 +196,10 @@ fn print_summary(progress: &ApplyProgress, context: &Context) -> anyhow::Result<
 async fn try_apply(
     apply: &ApplyArgs,
     directory: &ConfigDirectory,
-    validator: &ServerSideValidator<'_>,
     progress: &mut ApplyProgress,
     context: &Context,
 ) -> anyhow::Result<bool> {
-    let Differences { mut steps, unappliable_files } = find_differences(directory, validator, context).await?;
+    let Differences { mut steps, unappliable_files } = find_differences(directory, context).await?;
     let difference_count = steps.len();
     steps.retain(|step| step.conflicting_lock().is_none());
     if apply.prune.is_none() {

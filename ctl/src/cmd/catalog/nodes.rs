@@ -104,10 +104,6 @@ async fn list(args: &NodesArgs, context: &Context) -> anyhow::Result<Exit> {
 fn decode_nodes(bodies: &[OptionalBody], only_silent: bool) -> anyhow::Result<Vec<NodeOverview>> {
     let mut nodes: Vec<NodeOverview> = decode_or_default(&bodies[0])?;
     if only_silent {
-        let is_from_earlier_version = nodes.iter().any(|node| node.kind.is_none());
-        if is_from_earlier_version {
-            anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
-        }
         nodes.retain(|node| node.silent);
     }
     Ok(nodes)

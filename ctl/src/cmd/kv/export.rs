@@ -129,8 +129,7 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
     for key in possibly_garbled_keys {
         if get_optional(context, &export.consistency.add_to(Path::kv(&key))).await?.is_none() {
             bail!(
-                "cannot export the key '{key}': its name is not UTF-8 text, and this server has an older version, \
-                 which does not return the exact bytes; upgrade konsuld first"
+                "cannot export the key '{key}': its name is not UTF-8 text, and Consul does not return its exact bytes"
             );
         }
     }
@@ -141,7 +140,7 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
     Ok(Exit::Done)
 }
 
-/// Copies the entries that have arrived so far. Collects the keys that an older server may have garbled.
+/// Copies the entries that have arrived so far. Collects the keys that Consul may have garbled.
 fn copy_entries(
     objects: &mut JsonObjectReader,
     sink: &mut Sink,
