@@ -40,9 +40,5 @@ cache_store() {
   echo "scripts/test: warning: target/$1 cannot be stored in $TEST_CACHE"
 }
 
-# Lists what cargo has compiled for the dependencies, relative to target/debug. The programs of tests have names without a dot.
-compiled_dependencies() (
-  cd target/debug &&
-    find build .fingerprint -mindepth 1 -maxdepth 1 ! -name 'konsul*' &&
-    find deps -name '*.*' ! -name '*konsul*'
-)
+# Lists what cargo has compiled for the dependencies, relative to target/debug. Each package has a directory of its own.
+compiled_dependencies() (cd target/debug && find build -mindepth 1 -maxdepth 1 ! -name 'konsul*')

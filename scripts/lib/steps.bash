@@ -46,8 +46,8 @@ ignored_tests() { run_tests --test long -- --ignored --nocapture "$@"; }
 step_fmt() { cargo fmt --all --check; }
 # Cargo selects the tests of the long tier only by name or pattern, and ignores both beside --tests.
 step_build() {
-  # The directory alone proves nothing, because tidy creates it.
-  compgen -G 'target/debug/deps/libtokio-*' >/dev/null || cache_restore debug || echo "scripts/test: compiling all dependencies"
+  # target/debug alone proves nothing, because tidy creates it.
+  [[ -d target/debug/build/tokio ]] || cache_restore debug || echo "scripts/test: compiling all dependencies"
   run_tests --no-run --lib --bin konsulctl --test '*' && cache_store debug < <(compiled_dependencies)
 }
 step_tidy() { run_tests --package konsul-tidy; }
@@ -210,8 +210,7 @@ step_advisories() {
 }
 
 # Both versions share the compiled dependencies in the build directory. With examples among its targets, cargo selects the same features of
-# them as for tests. Versions of cargo before 1.91 have no build directory, and compile the dependencies again. The previous version runs in
-# few tests, so its optimisation would cost more than it saves.
+# them as for tests. The previous version runs in few tests, so its optimisation would cost more than it saves.
 step_previous() {
   local commit before=target/previous
   commit=$(grep --invert-match '^#' daemon/tests/previous)
