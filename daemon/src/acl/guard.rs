@@ -448,7 +448,6 @@ mod tests {
         assert!(AclGuard::from_agent_permissions(&AclGuard::ALLOW_ALL.agent_permissions()).allows_all());
         let refusals = Refusals::default();
         let watched = AgentEnforcedPermissions { open: true, watched: true, ..described.clone() };
-        assert!(AclGuard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
         let guard = AclGuard::for_agent_client(&watched, &refusals, Clock::start());
         assert_eq!(guard.agent_permissions(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));

@@ -81,7 +81,7 @@ async fn a_host_stays_with_a_server_that_only_lacks_a_leader() {
     let watches = upstream.server_switch_token();
     let refuses = async {
         assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
-        let response = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 17\r\n\r\nNo cluster leader";
+        let response = b"HTTP/1.1 500 Internal Server Error\r\nx-konsul-reason: no-leader\r\ncontent-length: 17\r\n\r\nNo cluster leader";
         heartbeats.write_all(response).await.unwrap();
     };
     let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());

@@ -37,10 +37,7 @@ impl Case<'_> {
     fn check(&self, server: impl Fn(&Request) -> Reply + Sync) {
         let recording = self.check_rewording(server);
         assert!(recording.reasons().contains(self.reason), "{}: {:?}", self.line, recording.reasons());
-        let replay = |alteration| recording.replay(self.line, self.token, alteration);
-        let with_older_server = replay(Alteration { rewords: false, drops_reason: true });
-        assert!(self.is_met_by(&with_older_server), "{} without a reason: {with_older_server:?}", self.line);
-        let with_neither = replay(Alteration { rewords: true, drops_reason: true });
+        let with_neither = recording.replay(self.line, self.token, Alteration { rewords: true, drops_reason: true });
         assert!(!self.is_met_by(&with_neither), "{} does not depend on the reason: {with_neither:?}", self.line);
     }
 

@@ -137,13 +137,12 @@ mod tests {
             (FAILOVER, "k", "text [state=active unit=konsul-lock@a.service key=k]", free),
             (FAILOVER, "k", "text [state=stopped unit=konsul-lock@a.service]", waits),
             (FAILOVER, "k", "text [state=active unit=konsul-lock@b.service key=b/lock]", free),
-            (FAILOVER, "k", "konsul-lock@a.service: active (running)", yields),
             (FAILOVER, "k", "konsul-lock@a.service: inactive (dead)", waits),
-            (FAILOVER, "k", "standby: waiting for the lock (konsul-lock@a.service)", waits),
-            (FAILOVER, "a/lock", "standby: waiting for the lock (konsul-lock@a.service)", free),
+            (FAILOVER, "k", "text [state=standby unit=konsul-lock@a.service]", waits),
+            (FAILOVER, "a/lock", "text [state=standby unit=konsul-lock@a.service]", free),
             (LOCK, "a/lock", ACTIVE_FAILOVER, waits),
             (LOCK, "a/lock", STOPPED_FAILOVER, free),
-            (LOCK, "edited", "konsul-lock@a.service: active (running)", free),
+            (LOCK, "edited", "text [state=active unit=konsul-lock@a.service]", free),
         ] {
             let rival = Rivals::new(holder.to_owned(), key).find(&pair_with(other));
             assert_eq!(rival.map(|rival| rival.has_precedence), expected, "{holder} with {key} beside {other}");

@@ -55,7 +55,9 @@ mod tests {
         };
         assert!(is_final(StatusCode::CONFLICT, "the check has too many bytes"));
         assert!(is_final(StatusCode::FORBIDDEN, "not your row"));
-        assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
+        let mut leaderless = response(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader");
+        leaderless.headers_mut().insert("x-konsul-reason", HeaderValue::from_static("no-leader"));
+        assert!(matches!(refusal_error(&leaderless, Duration::ZERO), CatalogError::Unavailable(_)));
         assert!(!is_final(StatusCode::GATEWAY_TIMEOUT, "outcome unknown"));
         assert!(!is_final(StatusCode::SERVICE_UNAVAILABLE, "stopping"));
     }

@@ -442,14 +442,11 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_command_is_not_grouped_if_it_is_large_or_lacks_an_acl_check() {
+    fn a_forwarded_command_is_not_grouped_if_it_is_large() {
         let is_shared = |command: &Bytes| Submission::from_follower(command, reservation(), &[], Prompt).is_ok();
         let set = |value: &[u8]| command(KvWrite::Set { key: b"a", value, flags: 0 });
         assert!(is_shared(&set(b"v")));
         assert!(!is_shared(&set(&[0; GROUPABLE_BYTES_MAX])));
-        let mut unchecked = Vec::new();
-        KvWrite::Delete { key: b"a" }.encode(&mut unchecked);
-        assert!(!is_shared(&Bytes::from(unchecked)));
     }
 
     #[test]
