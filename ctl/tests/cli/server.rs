@@ -8,6 +8,7 @@ use credentials::{ca_status, create_token, tokens};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Method, Request, Response, body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
+use konsul_api::error_reason::ErrorReason;
 use konsul_api::{
     archive::{ArchiveInfo, BackupOperation, BackupReport, BackupStatus, CompletedBackup},
     audit::AuditRow,
@@ -217,7 +218,7 @@ async fn handle(request: Request<Incoming>, shared: Arc<Shared>) -> Result<HttpR
     }
     if let Some((code, why)) = shared.state.lock().expect("lock").status_error.filter(|_| path == "/v1/cluster/status")
     {
-        return Ok(text(code, why));
+        return Ok(if code == 500 { refusal(code, why, ErrorReason::AgentCutOff) } else { text(code, why) });
     }
     let is_stale = param(&query, "stale").is_some();
     let needs_leader = (path.starts_with("/v1/kv/") && !is_stale) || path == "/v1/txn" || path == "/v1/batch";
@@ -268,7 +269,7 @@ async fn kv(method: &Method, key: &str, query: &str, body: Bytes, shared: &Share
         return response;
     }
     let write = || write(method, key, query, &body, shared);
-    let response = history::refusal(key, query).map_or_else(write, |why| text(409, why));
+    let response = history::refusal(key, query).map_or_else(write, |why| refusal(409, why, ErrorReason::NotUndoable));
     shared.index.send_replace(shared.state.lock().expect("lock").index);
     response
 }
@@ -573,6 +574,11 @@ fn status(state: &State, address: SocketAddr) -> ClusterStatus {
 
 fn text(status: u16, body: &str) -> HttpResponse {
     Response::builder().status(status).body(Full::from(body.to_owned())).expect("answer")
+}
+
+fn refusal(status: u16, body: &str, reason: ErrorReason) -> HttpResponse {
+    let response = Response::builder().status(status).header(konsul_api::headers::REASON, reason.as_str());
+    response.body(Full::from(body.to_owned())).expect("answer")
 }
 
 fn json<T: serde::Serialize>(status: u16, value: &T) -> HttpResponse {

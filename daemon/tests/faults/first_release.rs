@@ -6,7 +6,7 @@
 //! `tar --sort=name --owner=0 --group=0 --mtime=@0 -c data state | zstd -19`.
 
 use crate::support::cluster::Formation;
-use crate::support::{Cluster, Node, Options, konsulctl};
+use crate::support::{Cluster, Node, Options};
 use konsul_api::audit::AuditRow;
 use konsul_api::join_token::JoinTokenInfo;
 use konsul_api::kv::KvEntry;
@@ -40,10 +40,10 @@ fn check(node: &Node) {
     assert_eq!(autopilot["MaxTrailingLogs"], 251);
 }
 
-/// Prepares a node with this data directory, and this number of spare hosts.
-pub(crate) fn prepared(spare: usize) -> Cluster {
+/// Prepares a node with this data directory.
+fn prepared() -> Cluster {
     let formation = Formation::Custom("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 1, spare, formation, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 1, formation, ..Options::default() });
     let home = cluster.nodes[0].data_dir.parent().unwrap();
     tar::Archive::new(zstd::Decoder::new(ARCHIVE).unwrap()).unpack(home).unwrap();
     fs::rename(home.join("state"), &cluster.nodes[0].state_dir).unwrap();
@@ -53,7 +53,7 @@ pub(crate) fn prepared(spare: usize) -> Cluster {
 #[test]
 fn data_of_the_first_release_is_preserved_and_its_log_is_converted() {
     for has_state in [true, false] {
-        let cluster = prepared(0);
+        let cluster = prepared();
         let node = &cluster.nodes[0];
         if !has_state {
             // It is rebuilt from the snapshot and the log.
@@ -67,7 +67,6 @@ fn data_of_the_first_release_is_preserved_and_its_log_is_converted() {
         node.start();
         cluster.wait_healthy();
         check(node);
-        konsulctl::run_ok(node, "upgrade finalize");
         let made = node.client().request("PUT", "/v1/session/create", br#"{"NodeChecks":[]}"#).unwrap();
         assert_eq!(made.status, 200, "{made}");
     }

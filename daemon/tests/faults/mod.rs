@@ -67,6 +67,7 @@ mod recovery;
 mod recovery_mistakes;
 mod refusals;
 mod released_backups;
+mod released_data;
 mod reload;
 mod replacing;
 mod request_path;

@@ -1,15 +1,16 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
 use crate::faults::linearizability::{Recording, assert_linearizable_under_faults};
-use crate::faults::{first_release, own_certificates};
+use crate::faults::own_certificates;
 use crate::support::datacenters::{Datacenter, hosts, ok};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
 use crate::support::{Cluster, Node, Options, Writers, agents, check_writes, konsulctl, send_as, wait_until};
+use konsul_api::headers::REASON;
 use konsul_api::upgrade::UpgradeStatus;
-use konsul_state::{Proposal, UpgradeCluster, VERSION_MAX, VERSION_OF_AGENTS};
-use serde_json::{Value, json};
+use konsul_state::VERSION_MAX;
+use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -17,7 +18,7 @@ use std::time::Instant;
 /// Requests without a response time out early, and snapshots are built frequently.
 const RAFT_CONFIG: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
 /// The newest cluster version that the previous binary supports.
-const PREVIOUS_VERSION: u32 = 6;
+const PREVIOUS_VERSION: u32 = 7;
 
 pub(crate) fn previous_binary() -> PathBuf {
     std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before").into()
@@ -204,76 +205,44 @@ fn a_history_of_servers_with_both_versions_is_linearizable() {
 
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
-fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_the_previous_version() {
-    // Both binaries would begin with the newest cluster version, and would finalize all steps at once.
-    let cluster = first_release::prepared(1);
-    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    server.start();
+fn a_follower_knows_the_reason_of_a_refusal_whichever_version_leads() {
+    let cluster = Cluster::with(Options { nodes: 3, binary: Some(previous_binary()), ..Options::default() });
+    let upgraded = &cluster.nodes[cluster.followers()[0]];
+    swap_binary(upgraded, &own_binary(), false);
     cluster.wait_healthy();
-    server.terminate();
-    let mut upgrade = Vec::new();
-    UpgradeCluster { target_version: VERSION_OF_AGENTS }.encode(&mut upgrade);
-    server.append_to_log(&upgrade);
-    server.start();
-    // Until then, a join token would name the address that is stored in the data of the first release.
-    wait_until("the server has announced its address", || {
-        let member = cluster.wait_healthy().members.remove(0);
-        ensure(member.http == format!("http://{}", server.http), member.http)
-    });
-    assert_eq!(upgrade_status(server).cluster_version, VERSION_OF_AGENTS);
-    agent.install(&previous_binary());
-    agents::join(agent, &agents::token_of(server));
-    let root = &konsulctl::run_ok(server, "acl enable");
-    let put = |host: &Node, path: &str, body: Value| send_as(host, root, &format!("PUT /v1/{path}"), &body.to_string());
-    let service = json!({ "Service": "web", "SocketPath": "/run/web", "Locality": { "Zone": "a" } });
-    let register =
-        || put(server, "catalog/register", json!({ "Node": agent.name, "SkipNodeUpdate": true, "Service": service }));
-    let reader = || put(server, "acl/token", json!({ "Policies": [{ "Name": "builtin/global-read-only" }] })).status;
-    let expiry = || {
-        put(server, "acl/token", json!({ "ExpirationTime": "2099-01-01T02:00:00+02:00" })).json::<Value>()["ExpirationTime"].clone()
+    let lock = |node: &Node| {
+        let session = ok(&send_as(node, "", "PUT /v1/session/create", r#"{"NodeChecks": []}"#));
+        let operations = json!([{ "KV": { "Verb": "lock", "Key": "held", "Session": session["ID"] } }]);
+        send_as(node, "", "PUT /v1/txn", &operations.to_string())
     };
-    assert!(register().text().contains("upgrade finalize"), "{}", register());
-    assert_eq!((reader(), expiry()), (500, json!("2099-01-01T00:00:00Z")));
-    let reboot = konsulctl::run(server, "reboot --dry-run");
-    assert!(String::from_utf8_lossy(&reboot.stdout).contains("upgrade finalize"), "{reboot:?}");
-    let why = konsulctl::run_failing(server, "cluster generate-token --role datacenter");
-    assert!(why.contains("upgrade finalize"), "{why}");
-    let newer = Cluster::start(1);
-    let host = json!({ "Node": "db1", "Address": "192.0.2.1", "Service": service });
-    assert!(send_as(&newer.nodes[0], "", "PUT /v1/catalog/register", &host.to_string()).is_true());
-    let archive = newer.dir.join("newer.kbs").display().to_string();
-    konsulctl::run_ok(&newer.nodes[0], &format!("snapshot save {archive}"));
-    let restore = format!("snapshot restore {archive} --allow-cluster-change --dry-run");
-    let early = konsulctl::run(server, &restore);
-    assert!(
-        early.status.code() == Some(3) && String::from_utf8_lossy(&early.stderr).contains("upgrade finalize"),
-        "{early:?}"
-    );
-    konsulctl::run_ok(server, "upgrade finalize");
-    konsulctl::run_ok(server, &restore);
-    assert_eq!((register().status, reader(), expiry()), (200, 200, json!("2099-01-01T02:00:00+02:00")));
-    wait_until("the agent reads its rows", || {
-        put(agent, "agent/service/register", json!({ "Name": "db" }));
-        let listed = send_as(agent, root, "GET /v1/agent/service/db", "");
-        ensure(listed.status == 200, listed.to_string())
-    });
+    assert_eq!(lock(upgraded).status, 200);
+    konsulctl::run_ok(upgraded, "kv put vault/a secret");
+    konsulctl::run_ok(upgraded, "kv forget vault/ --recurse --always --yes");
+    let check_all_nodes = || {
+        for node in &cluster.nodes {
+            assert_eq!(lock(node).header(REASON), Some("lock-held"), "{}", node.name);
+            let refused = send_as(node, "", "DELETE /v1/kv/vault/a?undoable", "");
+            assert_eq!(refused.header(REASON), Some("not-undoable"), "{}: {refused}", node.name);
+        }
+    };
+    check_all_nodes();
+    konsulctl::run_ok(upgraded, &format!("cluster transfer-leadership --to {}", upgraded.name));
+    check_all_nodes();
 }
 
-/// It would take the contact to its server for that to the other datacenter, and present old data as fresh.
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
-fn an_agent_of_the_previous_version_caches_no_response_of_another_datacenter() {
+fn an_agent_and_a_linked_datacenter_of_the_previous_version_are_served() {
     let cluster = hosts(Options { nodes: 3, ..Options::default() });
     let agent = &cluster.nodes[2];
     agent.install(&previous_binary());
+    cluster.nodes[1].install(&previous_binary());
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], Some(agent));
-    dc1.link_to(&Datacenter::form("dc2", &cluster.nodes[1..2], None));
-    let forwarded = || dc1.server().metric("konsul_link_requests_total", "").unwrap_or_default();
-    for _ in 0..10 {
-        let before = forwarded();
-        ok(&agent.get("/v1/catalog/nodes?dc=dc2&stale").unwrap());
-        assert!(forwarded() > before);
-    }
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[1..2], None);
+    dc1.link_to(&dc2);
+    dc2.link_to(&dc1);
+    ok(&agent.get("/v1/catalog/nodes?dc=dc2").unwrap());
+    ok(&dc2.server().get("/v1/catalog/nodes?dc=dc1").unwrap());
 }
 
 #[test]
