@@ -94,7 +94,7 @@ async fn space_of(consensus: &Consensus, own_space: &SpaceMonitor, voter: &Peer,
 
 fn own_shortage(consensus: &Consensus, own_space: &SpaceMonitor, demand: &RestoreDemand) -> Option<String> {
     let abandoned_bytes = consensus.state().view().and_then(|view| view.staged_bytes()).unwrap_or(0);
-    own_space.shortage_for_restore(demand, abandoned_bytes, false)
+    own_space.shortage_for_restore(demand, abandoned_bytes)
 }
 
 /// Answers the request of another member. The response is empty if this version cannot read the request.

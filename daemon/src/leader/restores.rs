@@ -13,8 +13,6 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A running restore takes a step every few seconds, or waits this long for an overloaded cluster.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Before cluster version 7 only new keys show progress, and a restore stages none while it writes everything else.
-const STALL_TIMEOUT_WITHOUT_STEPS: Duration = Duration::from_secs(600);
 
 /// The remains of restores in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +61,7 @@ fn observe(consensus: &Consensus) -> Result<Observation, StateError> {
 }
 
 async fn abort_if_stalled(deps: &LeaderDeps, restore: ActiveRestore, unchanged: Duration) -> Result<(), ProposeError> {
-    let timeout = if restore.last_step_index.is_some() { STALL_TIMEOUT } else { STALL_TIMEOUT_WITHOUT_STEPS };
-    if unchanged < timeout {
+    if unchanged < STALL_TIMEOUT {
         return Ok(());
     }
     deps.consensus.propose(&Restore::Abort { id: restore.id }).await?;

@@ -144,16 +144,11 @@ impl RestoreDemand {
     }
 
     /// Returns how many bytes the disk lacks for this restore. A restore writes the keys to the log, and stages them in the state.
-    /// Before cluster version 7, it also copies them there (`copies`). Free space in the log does not count, because the log prepares new
-    /// segments as fast as it fills them.
-    fn missing_bytes(&self, disk: FreeSpace, files: &StorageUsage, reserve: u64, copies: bool) -> u64 {
+    /// Free space in the log does not count, because the log prepares new segments as fast as it fills them.
+    fn missing_bytes(&self, disk: FreeSpace, files: &StorageUsage, reserve: u64) -> u64 {
         let reserve = if self.is_leader { reserve } else { 0 };
         let for_staging = self.staged_bytes().saturating_sub(files.state.free_bytes);
-        let state_free_bytes = files.state.free_bytes.saturating_sub(self.staged_bytes());
-        let for_copy = if copies { self.staged.file_growth(state_free_bytes) } else { 0 };
-        // The copy may use the reserve, because the leader accepts its entry while the reserve is still free. So only the larger of the two
-        // is needed.
-        (self.log_bytes + for_staging + for_copy.max(reserve)).saturating_sub(disk.bytes)
+        (self.log_bytes + for_staging + reserve).saturating_sub(disk.bytes)
     }
 }
 
@@ -265,22 +260,15 @@ impl SpaceMonitor {
         if is_admitted { Ok(()) } else { Err(self.read_only_reason().unwrap_or_default()) }
     }
 
-    /// Returns what an operator has to do before one entry can add this many bytes to the file of the state, which may be more than the reserve.
-    pub fn shortage_for_growth(&self, bytes: u64) -> Option<String> {
-        // The regular measurement reports a failure.
-        let disk = free_space_of(&self.config.data_dir).ok()?;
-        advice_to_free(bytes.saturating_sub(disk.bytes), &self.config.data_dir)
-    }
-
     /// Returns what an operator has to do before a restore can begin. `abandoned_bytes`: what an earlier restore has left staged, which
-    /// counts as free. `copies`: whether the last step of the restore copies the keys.
-    pub fn shortage_for_restore(&self, demand: &RestoreDemand, abandoned_bytes: u64, copies: bool) -> Option<String> {
+    /// counts as free.
+    pub fn shortage_for_restore(&self, demand: &RestoreDemand, abandoned_bytes: u64) -> Option<String> {
         let SpaceConfig { data_dir, reserve_bytes, .. } = &self.config;
         // The regular measurement reports a failure.
         let disk = free_space_of(data_dir).ok()?;
         let mut files = *lock(&self.last_usage);
         files.state.free_bytes += abandoned_bytes;
-        let missing = demand.missing_bytes(disk, &files, *reserve_bytes, copies);
+        let missing = demand.missing_bytes(disk, &files, *reserve_bytes);
         // The state must also stay within its size limit once the keys are staged.
         files.state.used_bytes = files.state.used_bytes.saturating_sub(abandoned_bytes) + demand.staged_bytes();
         let is_state_full = assess_space(disk, &files, 0, SpaceLevel::Enough) == SpaceLevel::StateFull;

@@ -98,14 +98,6 @@ pub struct StagedSize {
 
 fields!(StagedSize { entries, tree_bytes, overflow_bytes });
 
-impl StagedSize {
-    /// Estimates by how much a commit that copies the entries grows a file with this many bytes in free pages.
-    pub fn file_growth(self, free_bytes: u64) -> u64 {
-        // A large value needs consecutive pages, and the free ones may be scattered.
-        self.overflow_bytes + (self.tree_bytes + self.entries * HEAD_GROWTH_BYTES).saturating_sub(free_bytes)
-    }
-}
-
 /// A restore that has begun, and is neither committed nor aborted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActiveRestore {
@@ -304,16 +296,4 @@ fn commit(w: &mut Writes<'_>, index: Index, id: [u8; 16], entries: u64) -> Resul
 fn end_staging(w: &mut Writes<'_>) -> Result<(), StateError> {
     w.delete(SM, sm::ACTIVE_RESTORE_ID_KEY)?;
     w.delete(SM, sm::RESTORE_STEP_INDEX_KEY).map(|_was_there| ())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn free_pages_count_only_for_small_values() {
-        let staged = StagedSize { entries: 100, tree_bytes: 8_192, overflow_bytes: 1 << 20 };
-        assert_eq!(staged.file_growth(0), (1 << 20) + 12_192);
-        assert_eq!(staged.file_growth(1 << 30), 1 << 20);
-    }
 }

@@ -129,14 +129,6 @@ fn the_ballast_is_optional_and_is_written_if_allocation_is_unsupported() {
     assert_eq!(space(dir.path(), MIB).read_only_reason(), None);
 }
 
-#[test]
-fn growth_beyond_the_free_disk_space_is_a_shortage() {
-    let dir = tempfile::tempdir().unwrap();
-    let space = space(dir.path(), 0);
-    assert_eq!(space.shortage_for_growth(MIB), None);
-    assert!(space.shortage_for_growth(1 << 60).is_some_and(|remedy| remedy.starts_with("free more than")));
-}
-
 /// Returns a restore that writes 100 MiB to the log, and stages 120 MiB.
 fn restore_demand(is_leader: bool) -> RestoreDemand {
     let staged = StagedSize { entries: 0, tree_bytes: 120 * MIB, overflow_bytes: 0 };
@@ -144,24 +136,22 @@ fn restore_demand(is_leader: bool) -> RestoreDemand {
 }
 
 #[test]
-fn a_restore_needs_space_for_the_log_the_staged_keys_and_either_their_copy_or_the_leaders_reserve() {
+fn a_restore_needs_space_for_the_log_the_staged_keys_and_the_leaders_reserve() {
     // Columns: whether the node leads; MiB free on the disk; free space in the files; MiB missing. The reserve is 256 MiB.
     let table = [
         (true, 476, storage_usage(0, 0, 0), 0),
         (true, 400, storage_usage(0, 0, 0), 76),
-        (false, 340, storage_usage(0, 0, 0), 0),
-        (false, 300, storage_usage(0, 0, 0), 40),
+        (false, 220, storage_usage(0, 0, 0), 0),
+        (false, 200, storage_usage(0, 0, 0), 20),
         (true, 400, storage_usage(60, 0, 0), 76),
         // An earlier restore has left free pages.
         (true, 300, storage_usage(0, 240, 0), 56),
         (false, 100, storage_usage(0, 240, 0), 0),
     ];
     for (is_leader, free_mib, files, missing_mib) in table {
-        let missing = restore_demand(is_leader).missing_bytes(disk_of(free_mib, 99), &files, 256 * MIB, true);
+        let missing = restore_demand(is_leader).missing_bytes(disk_of(free_mib, 99), &files, 256 * MIB);
         assert_eq!(missing, missing_mib * MIB, "{is_leader} {free_mib} {files:?}");
     }
-    let without_copy = restore_demand(false).missing_bytes(disk_of(200, 99), &storage_usage(0, 0, 0), 256 * MIB, false);
-    assert_eq!(without_copy, 20 * MIB);
 }
 
 #[test]
@@ -169,8 +159,8 @@ fn the_old_and_the_staged_keys_have_to_fit_the_leaders_limit_of_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let space = space(dir.path(), 0);
     space.measure(storage_usage(100, 240, 900)).unwrap();
-    let advice = space.shortage_for_restore(&restore_demand(true), 0, true);
+    let advice = space.shortage_for_restore(&restore_demand(true), 0);
     assert_eq!(advice.as_deref(), Some("raise `storage.map_size` well above 1020 MiB"));
-    assert_eq!(space.shortage_for_restore(&restore_demand(true), 120 * MIB, true), None);
-    assert_eq!(space.shortage_for_restore(&restore_demand(false), 0, true), None);
+    assert_eq!(space.shortage_for_restore(&restore_demand(true), 120 * MIB), None);
+    assert_eq!(space.shortage_for_restore(&restore_demand(false), 0), None);
 }
