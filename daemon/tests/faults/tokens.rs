@@ -328,7 +328,7 @@ fn a_deleted_tenant_returns_only_if_a_restore_names_it() {
     let restore = format!("snapshot restore {} --yes", file.display());
     konsulctl::run_ok(node, "tenant delete acme");
 
-    let summary = konsulctl::run_ok(node, &restore);
+    let summary = konsulctl::run_ok(node, &format!("{restore} --no-backup"));
     assert!(summary.contains("--only tenant:acme"), "{summary}");
     konsulctl::run_ok(node, &format!("{restore} --only tenant:acme --dry-run"));
     let refusal = konsulctl::run_failing(node, &format!("{restore} --only tenant:acme --only tenant:other"));

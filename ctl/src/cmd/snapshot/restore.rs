@@ -50,7 +50,7 @@ pub(crate) struct RestoreArgs {
     decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     safety: RestoreSafetyArgs,
-    /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
+    /// Restore only `policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`, and no key; may be repeated. A dry run without it lists them
     #[arg(long, value_name = "OBJECT", conflicts_with_all = BACKUP_OPTIONS)]
     only: Vec<String>,
     /// Restore into this host, which has no running node and no data, instead of into a running cluster
@@ -368,7 +368,7 @@ fn in_minutes(time: &str) -> String {
         .map_or_else(|_| time.to_owned(), |time| time.to_utc().format("%Y-%m-%d %H:%M UTC").to_string())
 }
 
-/// Restores these policies, roles and tokens.
+/// Restores these policies, roles, tokens and tenants.
 async fn restore_acl(
     archive: &ArchiveFile,
     only: &[String],
