@@ -178,16 +178,16 @@ listen_on() {
 answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "http://10.77.0.1:$1/health/live" >/dev/null; }
 
 # bats test_tags=gate
-@test "a restart alone adds, narrows and removes addresses, and clients of the others notice nothing" {
+@test "a restart alone adds, narrows and removes addresses, and a removal refuses no client of the others" {
   on 1 cp /etc/konsul/konsul.toml /root/konsul.toml
   on 1 sh -c 'cd /etc/systemd/system && mkdir konsul-http.socket.d && printf "[Socket]\nListenStream=10.77.0.1:8600\n" >konsul-http.socket.d/own.conf'
-  load_begin 1
   listen_on 0.0.0.0:80 10.77.0.1:8500
   answers 80 && answers 8500 && answers 8600 || false
   listen_on 127.0.0.1:80
   ! answers 80 && ! answers 8500 && answers 8600 || false
   run on 1 konsulctl doctor
   [[ $output == *"127.0.0.1:80 is held"* && $output == *"10.77.0.1:8600 is open too"* && $output != *"not in the configuration"* ]]
+  load_begin 1
   on 1 sh -c 'rm -r /etc/systemd/system/konsul-http.socket.d && cp /root/konsul.toml /etc/konsul/ && systemctl restart konsul'
   wait_until "the cluster is healthy" 60 is_well
   ! answers 8600 || false

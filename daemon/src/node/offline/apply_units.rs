@@ -1,17 +1,15 @@
 //! Makes the running units match the configuration, between the stop of the daemon and its next start (`konsul-configure.service`).
 //!
 //! At a reload, systemd closes the addresses that a socket unit has lost, and keeps the others. But it opens new ones only at a start of
-//! the unit, which would refuse the clients of the kept ones for a moment. So a new address beside a kept one gets a unit of its own, which
-//! ends with the main unit or with the boot.
+//! the unit, so a unit with an address that is not open is restarted.
 
-use super::added_sockets::{self, NAME_INFIX, RUNTIME_UNIT_DIR};
 use super::units::{self, GeneratedUnits};
 use crate::config::Args;
 use crate::telemetry::{self, chain};
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 const GENERATOR_DIR: &str = "/run/systemd/generator";
@@ -80,18 +78,24 @@ fn apply(generated: &GeneratedUnits) -> io::Result<()> {
     let sockets = SOCKET_NAMES.into_iter().map(SocketUnit::query).collect::<io::Result<Vec<_>>>()?;
     // All unwanted addresses are closed before any is opened, because an address may move to another unit.
     let mut has_changed = needs_reload;
-    let mut to_open = Vec::new();
-    for mut socket in sockets.into_iter().filter(|socket| socket.is_loaded) {
-        let is_wanted = generated.opens_socket(socket.name);
-        has_changed |= socket.close_unwanted(is_wanted)?;
-        if is_wanted {
-            to_open.push(socket);
-        }
+    let loaded = sockets.iter().filter(|socket| socket.is_loaded);
+    let (wanted, unwanted): (Vec<&SocketUnit>, Vec<_>) = loaded.partition(|socket| generated.opens_socket(socket.name));
+    for socket in unwanted.into_iter().filter(|socket| socket.is_active) {
+        systemctl(&["stop", &socket.unit()])?;
+        has_changed = true;
+    }
+    let to_start: Vec<_> = wanted.into_iter().filter(|socket| !socket.is_active || socket.needs_restart()).collect();
+    for socket in to_start.iter().filter(|socket| socket.is_active) {
+        systemctl(&["stop", &socket.unit()])?;
+        has_changed = true;
+    }
+    // Otherwise systemd has just tried to start the inactive sockets.
+    if !has_changed {
+        return Ok(());
     }
     let mut has_failed = false;
-    // Inactive sockets are skipped if nothing has changed, because systemd has just tried to start them.
-    for socket in to_open.iter().filter(|socket| socket.is_active || has_changed) {
-        if let Err(error) = socket.open_missing() {
+    for socket in to_start {
+        if let Err(error) = systemctl(&["start", &socket.unit()]) {
             telemetry::print_before_logging(&chain(&error));
             has_failed = true;
         }
@@ -125,45 +129,15 @@ impl SocketUnit {
         format!("{}.socket", self.name)
     }
 
-    /// Returns the name of the unit that opens this address alone.
-    fn extra_unit(&self, listen: Listen) -> String {
-        let protocol = if listen.is_datagram { "udp" } else { "tcp" };
-        format!("{}{NAME_INFIX}{protocol}-{}:{}.socket", self.name, listen.address.ip(), listen.address.port())
-    }
-
-    /// Removes the extra units that are no longer needed. Then stops the main unit if it is unwanted or needs a restart. Returns whether
-    /// any unit was stopped.
-    fn close_unwanted(&mut self, is_wanted: bool) -> io::Result<bool> {
-        let mut has_closed = false;
-        let prefix = format!("{}{NAME_INFIX}", self.name);
-        let keeps_extras = is_wanted && self.is_active;
-        for file in std::fs::read_dir(RUNTIME_UNIT_DIR)? {
-            let name = file?.file_name().to_string_lossy().into_owned();
-            let is_extra_unit = name.starts_with(&prefix) && name.ends_with(".socket");
-            let is_kept = keeps_extras && self.listens.iter().any(|listen| self.extra_unit(*listen) == name);
-            if is_extra_unit && !is_kept {
-                systemctl(&["stop", &name])?;
-                std::fs::remove_file(runtime_path(&name))?;
-                has_closed = true;
-            }
-        }
-        if self.is_active && (!is_wanted || self.needs_restart()) {
-            systemctl(&["stop", &self.unit()])?;
-            self.is_active = false;
-            has_closed = true;
-        }
-        Ok(has_closed)
-    }
-
-    /// Returns whether the unit has to be started again, because it has kept no address, or a `[::]` with a former setting.
+    /// Returns whether the unit has to be started again, because an address is not open, or is a `[::]` with a former setting.
     fn needs_restart(&self) -> bool {
-        !self.listens.iter().any(is_taken) || self.listens.iter().any(|listen| self.is_outdated_ipv6_wildcard(*listen))
+        self.listens.iter().any(|listen| !is_taken(listen) || self.is_outdated_ipv6_wildcard(*listen))
     }
 
     /// Returns whether this is an open `[::]` that accepts IPv4 although it should not, or the reverse. A reload does not change that.
     fn is_outdated_ipv6_wildcard(&self, listen: Listen) -> bool {
         let is_ipv6_wildcard = listen.address.is_ipv6() && listen.address.ip().is_unspecified();
-        if !is_ipv6_wildcard || !is_taken(&listen) {
+        if !is_ipv6_wildcard {
             return false;
         }
         // A socket on `0.0.0.0` would hide whether `[::]` accepts IPv4.
@@ -174,25 +148,6 @@ impl SocketUnit {
         let should_accept_ipv4 = !self.is_ipv6_only;
         accepts_ipv4 != should_accept_ipv4
     }
-
-    /// Starts the main unit if it is inactive. If it is active, starts an extra unit for each of its addresses that is not open.
-    fn open_missing(&self) -> io::Result<()> {
-        if !self.is_active {
-            return systemctl(&["start", &self.unit()]).map(drop);
-        }
-        for listen in self.listens.iter().filter(|listen| !is_taken(listen)) {
-            let name = self.extra_unit(*listen);
-            let kind = if listen.is_datagram { "ListenDatagram" } else { "ListenStream" };
-            let text = added_sockets::unit_text(Path::new("/"), &self.unit(), &format!("{kind}={}", listen.address))?;
-            units::write_drop_in(&runtime_path(&name), &text)?;
-            systemctl(&["start", &name])?;
-        }
-        Ok(())
-    }
-}
-
-fn runtime_path(unit: &str) -> PathBuf {
-    Path::new(RUNTIME_UNIT_DIR).join(unit)
 }
 
 /// Returns whether a socket has this address. The daemon does not run, so that is one of systemd, or of another program.
@@ -227,13 +182,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_network_address_of_a_unit_has_a_name_for_a_unit_of_its_own() {
-        let shown = "BindIPv6Only=default\nListen=127.0.0.1:53 (Datagram)\nListen=[::1]:53 (Stream)\n\
-                     Listen=/run/a.sock (Stream)\nLoadState=loaded\nActiveState=active\n";
-        let unit = SocketUnit::parse("konsul-dns", shown, false);
-        assert!(unit.is_loaded && unit.is_active && !unit.is_ipv6_only);
-        let names: Vec<String> = unit.listens.iter().map(|listen| unit.extra_unit(*listen)).collect();
-        assert_eq!(names, ["konsul-dns-added-udp-127.0.0.1:53.socket", "konsul-dns-added-tcp-::1:53.socket"]);
+    fn a_unit_is_restarted_only_if_one_of_its_addresses_is_not_open() {
+        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = open.local_addr().unwrap();
+        let unchanged = format!(
+            "BindIPv6Only=default\nListen={address} (Stream)\nListen=/run/a.sock (Stream)\nLoadState=loaded\nActiveState=active\n"
+        );
+        let unit = SocketUnit::parse("konsul-http", &unchanged, false);
+        assert!(unit.is_loaded && unit.is_active && !unit.needs_restart());
+        let extended = format!("{unchanged}Listen={UNUSED_IPV4}:{} (Stream)\n", address.port());
+        assert!(SocketUnit::parse("konsul-http", &extended, false).needs_restart());
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! konsulctl runs the daemon's program for this, because only the daemon can read a state: an archive is verified by restoring it,
 //! not by a second implementation of the format.
 
-mod added_sockets;
 mod apply_units;
 mod archive;
 mod data;

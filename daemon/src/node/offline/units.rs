@@ -3,7 +3,6 @@
 //! systemd runs `konsul-generator` at boot and at each `daemon-reload`, and that runs this. It never fails: with an invalid configuration
 //! the units stay as they were shipped, and `systemctl cat konsul` shows the reason.
 
-use super::added_sockets;
 use crate::checks::ScriptChecks;
 use crate::config::{Args, Config, is_ipv6_only};
 use crate::systemd::is_enabled;
@@ -78,26 +77,15 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     let credentials = credential_drop_ins(&shipped_services(Path::new("/")), systemd);
     for (name, text) in generated.drop_ins.into_iter().chain(credentials) {
         if let Err(error) = write_drop_in(&dir.join(&name), &text) {
-            report_unwritten(&name, &error);
-        }
-    }
-    // Only units in this directory replace those in `/run/systemd/system`.
-    let early_dir = dir.with_extension("early");
-    for (name, text) in added_sockets::renewed_units(Path::new("/")) {
-        if let Err(error) = text.and_then(|text| write_drop_in(&early_dir.join(&name), &text)) {
-            report_unwritten(&name, &error);
+            // The boot continues without this file.
+            telemetry::print_before_logging(&format!("write {name}: {error}"));
         }
     }
     ExitCode::SUCCESS
 }
 
-/// The boot continues without this file.
-fn report_unwritten(name: &str, error: &io::Error) {
-    telemetry::print_before_logging(&format!("write {name}: {error}"));
-}
-
 #[expect(clippy::disallowed_methods, reason = "on tmpfs, created at each boot, and read when this has ended")]
-pub(super) fn write_drop_in(path: &Path, text: &str) -> io::Result<()> {
+fn write_drop_in(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
