@@ -70,6 +70,29 @@ fields!(Check<'a> {
     node, id, name, status, notes, output, service_id, service_name, service_tags, kind, definition, agent_run_spec, origin
 });
 
+impl Check<'_> {
+    /// Refuses to replace this check by one of another service. An empty `service_id` stands for the host. Without its check, a dead
+    /// service would count as healthy.
+    pub fn require_service(&self, service_id: &str) -> Result<(), CheckIdTaken> {
+        if self.service_id.eq_ignore_ascii_case(service_id) {
+            return Ok(());
+        }
+        Err(CheckIdTaken { id: self.id.to_owned(), service_id: self.service_id.to_owned() })
+    }
+}
+
+/// A registration has the id of a check that belongs to another service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the check {id:?} already belongs to {}; give the new check an ID of its own, or deregister the other one first",
+    if service_id.is_empty() { "the host".to_owned() } else { format!("the service {service_id:?}") }
+)]
+pub struct CheckIdTaken {
+    id: String,
+    /// The service that has the check; empty: the host.
+    service_id: String,
+}
+
 /// The source of a registration, which is also responsible for removing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum RegistrationOrigin {

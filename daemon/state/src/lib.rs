@@ -75,7 +75,7 @@ pub use catalog::{
     HostRows, Instance, Locality, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
 };
 pub use changes::{Changes, SessionChange, SessionEndReason, WatchKind};
-pub use check::{Check, CheckStatus, RegistrationOrigin};
+pub use check::{Check, CheckIdTaken, CheckStatus, RegistrationOrigin};
 pub use cluster_record::{RECORD_BYTES_MAX, WriteClusterRecord};
 pub use codec::{DecodeError, Reader, Writer};
 pub use command::{Command, grows_state};

@@ -171,7 +171,15 @@ impl CatalogHost {
         };
         let node = self.name();
         let services = &ids(&self.services, "ID") - &ids(&wanted.services, "ID");
-        let checks = &ids(&self.checks, "CheckID") - &ids(&wanted.checks, "CheckID");
+        // A check cannot change its service, so one that has moved is removed as well.
+        let stays = |check: &&Value| {
+            wanted
+                .checks
+                .iter()
+                .any(|other| ["CheckID", "ServiceID"].iter().all(|id| str_field(check, id) == str_field(other, id)))
+        };
+        let checks: BTreeSet<&str> =
+            self.checks.iter().filter(|check| !stays(check)).map(|check| str_field(check, "CheckID")).collect();
         // The checks come first, because a service takes its checks with it.
         let checks = checks.iter().map(|id| json!({ "Node": node, "CheckID": id }));
         checks.chain(services.iter().map(|id| json!({ "Node": node, "ServiceID": id }))).collect()

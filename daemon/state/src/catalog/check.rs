@@ -5,6 +5,7 @@ use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::rows::{self, PutEffect, Row};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES};
+use crate::version::{self, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{Index, StateError, session};
 
@@ -29,10 +30,15 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     };
     let key = rows::key(&[check.node, check.id]);
     let old_record = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec);
+    let old = old_record.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
+    if let Some(old) = &old
+        && let Some(why) = move_refusal(w, &old.value, &check)?
+    {
+        return Ok(Err(why));
+    }
     if rows::put(w, index, CHECKS, &key, &check)? == PutEffect::Unchanged {
         return Ok(Ok(()));
     }
-    let old = old_record.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
     let under_other_service = old.as_ref().filter(|old| !old.value.service_id.eq_ignore_ascii_case(check.service_id));
     let keeps_status =
         under_other_service.is_none() && old.as_ref().is_some_and(|old| old.value.status == check.status);
@@ -52,6 +58,14 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
         session::end_sessions_of_check(w, index, check.node, check.id)?;
     }
     Ok(Ok(()))
+}
+
+/// Returns the reason why `new` may not replace `old`, which has the same id. Before cluster version 8, a check could change its service.
+pub(super) fn move_refusal(w: &Writes<'_>, old: &Check<'_>, new: &Check<'_>) -> Result<Option<String>, StateError> {
+    Ok(match old.require_service(new.service_id) {
+        Err(taken) if version::current(w)? >= VERSION_OF_SAFE_DEFAULTS => Some(taken.to_string()),
+        Ok(()) | Err(_) => None,
+    })
 }
 
 /// Records the change of a check: for the service that the check belongs to, or for all services on the host.

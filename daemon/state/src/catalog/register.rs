@@ -1,12 +1,13 @@
 //! Registers hosts, services and checks.
 
+use super::check::move_refusal;
 use super::service::check_ids;
 use super::{Node, Service, put_check, put_node, put_service, remove_check};
 use crate::check::Check;
 use crate::fields::fields;
 use crate::limits::RowLimit;
 use crate::rows::{self, invalid_name_reason, too_large_reason};
-use crate::schema::{NODES, SERVICES};
+use crate::schema::{CHECKS, NODES, SERVICES};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 
@@ -81,6 +82,22 @@ pub(crate) fn capacity_refusal(w: &Writes<'_>, registration: &Registration<'_>) 
     Ok(None)
 }
 
+/// Returns the refusal of the first check whose id belongs to another service: in the catalog, or earlier in the registration.
+fn first_move_refusal(w: &Writes<'_>, registration: &Registration<'_>) -> Result<Option<String>, StateError> {
+    let Registration { node, checks, .. } = registration;
+    for (at, check) in checks.iter().enumerate() {
+        let record = w.tables.at(CHECKS).get(&w.txn, &rows::key(&[node.name, check.id]))?;
+        let stored = record.map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
+        let earlier = checks[..at].iter().find(|earlier| earlier.id.eq_ignore_ascii_case(check.id));
+        if let Some(old) = stored.as_ref().map(|row| &row.value).or(earlier)
+            && let Some(why) = move_refusal(w, old, check)?
+        {
+            return Ok(Some(why));
+        }
+    }
+    Ok(None)
+}
+
 /// Validates a registration, then writes its host, its service and its checks.
 pub(super) fn register(
     w: &mut Writes<'_>,
@@ -106,6 +123,9 @@ pub(super) fn register(
             let why = format!("failed inserting check: Missing service registration on node {:?}", node.name);
             return Ok(Outcome::Refused(why));
         }
+    }
+    if let Some(why) = first_move_refusal(w, registration)? {
+        return Ok(Outcome::Refused(format!("failed inserting check: {why}")));
     }
     let node_exists = w.tables.at(NODES).get(&w.txn, &rows::key(&[node.name]))?.is_some();
     let keeps_node = *skip_node_update && node_exists;

@@ -327,6 +327,34 @@ fn txn(log: &Log, ops: Vec<TxnOp<'_>>) -> Result<Vec<TxnResult>, Vec<TxnFailure>
 }
 
 #[test]
+fn since_version_8_a_check_keeps_its_service_and_a_refused_registration_writes_nothing() {
+    let version = konsul_state::VERSION_OF_SAFE_DEFAULTS;
+    let thief = |checks| {
+        let registration = Registration { service: Some(service("db", "db")), checks, ..web_on("n1") };
+        Command::Catalog(CatalogWrite::Register(registration))
+    };
+    let of = |id, service_id| Check { node: "n1", ..check(id, service_id, CheckStatus::Passing) };
+    let log = Log::at_version(version);
+    log.register(web_on("n1"));
+    let before = log.view().host_rows("n1").unwrap().encode();
+    for checks in
+        [vec![of("new", "db"), of("HTTP", "db")], vec![of("alive", "db")], vec![of("new", "db"), of("new", "")]]
+    {
+        let (outcome, _) = log.apply(&thief(checks));
+        assert!(matches!(&outcome, Outcome::Refused(why) if why.contains("already belongs to")), "{outcome:?}");
+    }
+    let op = |verb| TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Check(of("http", "")) });
+    txn(&log, vec![op(CatalogVerb::Set)]).unwrap_err();
+    assert_eq!(log.view().host_rows("n1").unwrap().encode(), before);
+    txn(&log, vec![op(CatalogVerb::Delete), op(CatalogVerb::Set)]).unwrap();
+
+    let older = Log::at_version(version - 1);
+    older.register(web_on("n1"));
+    assert_eq!(older.apply(&thief(vec![of("http", "db")])).0, Outcome::None);
+    assert_eq!(older.view().check("n1", "http").unwrap().unwrap().value.service_id, "db");
+}
+
+#[test]
 fn a_transaction_with_locks_and_services_is_atomic() {
     let log = Log::new();
     two_sessions(&log, 0);
