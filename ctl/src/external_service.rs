@@ -6,15 +6,18 @@ use crate::{
     exit::usage_error,
     format::duration,
 };
-use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service, mask_password};
+use konsul_api::catalog::{
+    CHECKED_META_KEY, Check, Node, NodeServices, Service, mask_password, require_servable_address,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, net::IpAddr};
 
 const DEFAULT_INTERVAL: &str = "10s";
 /// The further settings of a check, by their names in service files and in the API.
-const CHECK_SETTINGS: [(&str, &str); 7] = [
+const CHECK_SETTINGS: [(&str, &str); 8] = [
     ("timeout", "Timeout"),
+    ("expected_status", "ExpectedStatus"),
     ("success_before_passing", "SuccessBeforePassing"),
     ("failures_before_warning", "FailuresBeforeWarning"),
     ("failures_before_critical", "FailuresBeforeCritical"),
@@ -61,6 +64,11 @@ impl ExternalService {
         format!("{}/{}", self.host, self.id())
     }
 
+    /// Returns the address without the spaces that scripts leave around it.
+    fn address(&self) -> &str {
+        self.address.trim()
+    }
+
     fn check_id(&self) -> String {
         format!("service:{}", self.id())
     }
@@ -89,12 +97,11 @@ impl ExternalService {
         if self.http.is_some() == self.tcp.is_some() {
             return Err(usage_error(format!("{} needs one check, either http or tcp", self.label())));
         }
-        if [&self.host, &self.address].iter().any(|text| text.is_empty() || text.contains(char::is_whitespace)) {
-            return Err(usage_error(format!(
-                "{}: the host and its address must not be empty or contain spaces",
-                self.label()
-            )));
+        let wrong = |why: String| usage_error(format!("{}: {why}", self.label()));
+        if self.host.is_empty() || self.host.contains(char::is_whitespace) {
+            return Err(wrong("the host must not be empty or contain spaces".to_owned()));
         }
+        require_servable_address(self.address()).map_err(wrong)?;
         let mut meta = stored.node.meta.clone().unwrap_or_default();
         meta.insert(CHECKED_META_KEY.to_owned(), "true".to_owned());
         let service = Service {
@@ -107,31 +114,15 @@ impl ExternalService {
         let Check { status, output, .. } = stored.check.clone().unwrap_or_default();
         let mut definition = json!({ "HTTP": self.http, "TCP": self.tcp, "Interval": self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL) });
         for (name, value) in self.check.iter().flatten() {
-            definition[self.api_name_of_setting(name, value)?] = value.clone();
+            definition[api_name_of_check_setting(name, value).map_err(wrong)?] = value.clone();
         }
         let Node { id, tagged_addresses, locality, .. } = &stored.node;
         Ok(json!({
-            "Node": self.host, "ID": id, "Address": self.address, "TaggedAddresses": tagged_addresses, "Locality": locality, "NodeMeta": meta,
+            "Node": self.host, "ID": id, "Address": self.address(), "TaggedAddresses": tagged_addresses, "Locality": locality, "NodeMeta": meta,
             "Service": service,
             "Check": { "CheckID": self.check_id(), "Name": format!("Service '{}' check", self.name), "ServiceID": self.id(),
                 "Status": status, "Output": output, "Definition": definition },
         }))
-    }
-
-    /// Returns the name that the API uses for a setting of the check. Fails if there is no such setting, or if the value has the wrong
-    /// type.
-    fn api_name_of_setting(&self, name: &str, value: &Value) -> anyhow::Result<&'static str> {
-        let wrong = |why: String| usage_error(format!("{}: {why}", self.label()));
-        let Some((_, api_name)) = CHECK_SETTINGS.iter().find(|(known, _)| *known == name) else {
-            let known = CHECK_SETTINGS.map(|(known, _)| known).join(", ");
-            return Err(wrong(format!("a check has no setting {name:?}, only {known}")));
-        };
-        match name {
-            // The API would take a bare number as nanoseconds.
-            "timeout" if !value.is_string() => Err(wrong("timeout needs a unit, as in 3s".to_owned())),
-            "tcp_use_tls" | "tls_skip_verify" if !value.is_boolean() => Err(wrong(format!("{name} is true or false"))),
-            _ => Ok(api_name),
-        }
     }
 
     /// Registers the service, and names what that changes for the other services of its host.
@@ -139,10 +130,13 @@ impl ExternalService {
         let stored = self.read_stored(&context.client).await?;
         let request = ApiRequest::put("/v1/catalog/register").json(&self.registration(&stored)?)?;
         context.client.send_for_json::<bool>(&request).await?;
-        let ExternalService { host, address, .. } = self;
-        let is_new_address = stored.node.address != *address;
-        if is_new_address && let Some(warning) = address_warning(address) {
-            context.output.warn(&warning);
+        let host = &self.host;
+        let address = self.address();
+        let is_new_address = stored.node.address != address;
+        if is_new_address && address.parse::<IpAddr>().is_err() {
+            context.output.warn(&format!(
+                "DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set"
+            ));
         }
         if stored.has_other_services && is_new_address {
             context
@@ -157,7 +151,8 @@ impl ExternalService {
 
     /// Returns the definition in a form in which equal ones have the same text. It lacks the password of the URL.
     pub(crate) fn describe(&self) -> String {
-        let ExternalService { address, name, port, tags, http, tcp, .. } = self;
+        let ExternalService { name, port, tags, http, tcp, .. } = self;
+        let address = self.address();
         let interval = normalize_duration(self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL));
         let mut text = format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}");
         if let Some(url) = http {
@@ -185,18 +180,18 @@ fn normalize_duration(text: &str) -> String {
     duration::parse_go(text).map_or_else(|| text.to_owned(), |duration| format!("{duration:?}"))
 }
 
-/// Returns a warning about DNS unless the address is an IP address. This is not an error, because clients of the HTTP API can use any text.
-fn address_warning(address: &str) -> Option<String> {
-    if address.parse::<IpAddr>().is_ok() {
-        return None;
+/// Returns the name that the API uses for a setting of a check. Fails if there is no such setting, or if the value has the wrong type.
+pub(crate) fn api_name_of_check_setting(name: &str, value: &Value) -> Result<&'static str, String> {
+    let Some((_, api_name)) = CHECK_SETTINGS.iter().find(|(known, _)| *known == name) else {
+        let known = CHECK_SETTINGS.map(|(known, _)| known).join(", ");
+        return Err(format!("a check has no setting {name:?}, only {known}"));
+    };
+    match name {
+        // The API would take a bare number as nanoseconds.
+        "timeout" if !value.is_string() => Err("timeout needs a unit, as in 3s".to_owned()),
+        "tcp_use_tls" | "tls_skip_verify" if !value.is_boolean() => Err(format!("{name} is true or false")),
+        _ => Ok(api_name),
     }
-    let is_name = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-        && address.bytes().any(|byte| byte.is_ascii_alphabetic());
-    Some(if is_name {
-        format!("DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set")
-    } else {
-        format!("DNS cannot return {address}; give only a valid IP address or a name, without a port or brackets")
-    })
 }
 
 impl StoredRows {

@@ -1,7 +1,9 @@
 //! Hosts, services and checks: the types of Consul's API, and the overviews of `/v1/cluster/services` and `/v1/cluster/nodes`.
 
+use crate::time::{parse_rfc3339, rfc3339};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// A service with the number of its instances in each status. The status of an instance is the worst one of its checks and its host's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +35,8 @@ pub const VERSION_META_KEY: &str = "konsul-version";
 /// The metadata of an imported host and of its services that contains the address from which `konsulctl services import` copied them.
 pub const IMPORTED_FROM_META_KEY: &str = "imported-from";
 
-/// The id of the check that a host has while its files with services and checks have mistakes. Its output names the files, and its notes the
-/// remedy.
+/// The id of the check that a host has while it does not use some definitions in its service files. Its output names them, and its notes
+/// the remedy.
 pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 
 /// The id of the critical check that a host has from the beginning of an orderly shutdown until it has booted again.
@@ -51,6 +53,39 @@ pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 /// Returns whether the check with this id says that its host or its instance is in maintenance.
 pub fn is_maintenance_check(id: &str) -> bool {
     id == NODE_MAINTENANCE_CHECK_ID || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+}
+
+/// Returns the output of the check of a maintenance that ends by itself at this time, in milliseconds since 1970. It is the only record of
+/// that time, so it has to keep its form.
+pub fn maintenance_output(end_ms: u64) -> String {
+    format!("until {}", rfc3339(end_ms))
+}
+
+/// Returns the time in the result of [`maintenance_output`].
+pub fn maintenance_end_ms(output: &str) -> Option<u64> {
+    parse_rfc3339(output.strip_prefix("until ")?)
+}
+
+/// The response to a request for a maintenance that ends by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MaintenanceEnd {
+    /// When it ends, in RFC 3339.
+    pub until: String,
+}
+
+/// Refuses an address that DNS cannot return.
+pub fn require_servable_address(address: &str) -> Result<(), String> {
+    let name = address.strip_suffix('.').unwrap_or(address);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    let is_mistyped_ip = name.contains('.') && name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let is_name = name.len() <= 253 && name.split('.').all(is_label) && !is_mistyped_ip;
+    if is_name || address.parse::<IpAddr>().is_ok() {
+        return Ok(());
+    }
+    Err(format!("{address:?} is neither an IP address nor a host name; give one of these, without a port"))
 }
 
 /// The metadata with which the servers run the checks of a host that is neither a server nor an agent. Its value is `true`.
@@ -315,5 +350,23 @@ mod tests {
         assert_eq!((service.tags.len(), service.port, service.weights.passing), (0, 80, 1));
         let none: NodeServices = serde_json::from_str(r#"{"Node":null,"Services":null}"#).unwrap();
         assert_eq!(none, NodeServices::default());
+    }
+
+    #[test]
+    fn only_ip_addresses_and_host_names_can_be_served() {
+        for address in ["10.0.0.7", "fd00::7", "db", "db_1.example.org.", "123456789012"] {
+            assert_eq!(require_servable_address(address), Ok(()));
+        }
+        for address in
+            ["", "10.0.0.7:80", "db:80", "[::1]:80", "10.0.0.7 10.0.0.8", "10.0.0.256", "10.0.0.0/8", "{{ip}}", "a..b"]
+        {
+            assert!(require_servable_address(address).is_err(), "{address}");
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_maintenance_keeps_its_format() {
+        assert_eq!(maintenance_output(1_500), "until 1970-01-01T00:00:01.500Z");
+        assert_eq!(["until 1970-01-01T00:00:01.500Z", ""].map(maintenance_end_ms), [Some(1_500), None]);
     }
 }

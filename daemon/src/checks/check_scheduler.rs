@@ -10,7 +10,9 @@ use super::registrar::DefinitionRegistrar;
 use super::rows::is_agent_managed;
 use super::runner::{self, CheckRunner, ProbeResources};
 use super::running_checks::{RunningCheck, RunningChecks};
-use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks, drain, host_meta};
+use super::{
+    ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks, drain, host_meta, maintenance,
+};
 use crate::tasks::TaskTracker;
 use konsul_api::number::to_u64;
 use konsul_state::{Check, HostRows, Row};
@@ -174,7 +176,7 @@ impl CheckScheduler {
     }
 
     /// Makes the running checks match the catalog, and the catalog match this host: its metadata, the definitions in its files, and the
-    /// mark of its shutdown. Returns the time until the next read.
+    /// marks of its shutdown and of maintenances. Returns the time until the next read.
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
         let host = self.host_checks.host_rows().await?;
         self.sync_running_checks(&host, None)?;
@@ -197,8 +199,9 @@ impl CheckScheduler {
             let is_draining = self.host_checks.shared.is_draining.load(Ordering::Relaxed);
             drain::set_mark(&self.resources.host_catalog, &host, is_draining).await?;
         }
+        let until_maintenance_ends = maintenance::end_overdue(&self.host_checks, &host).await?;
         // The written definitions have checks to start, and there may be more definitions to write.
-        Ok(if writes > 0 { Duration::ZERO } else { POLL_INTERVAL })
+        Ok(if writes > 0 { Duration::ZERO } else { until_maintenance_ends.min(POLL_INTERVAL) })
     }
 
     /// Stops the checks of this part for which `is_over` returns true. `None` stands for all checks.

@@ -1,20 +1,26 @@
 //! Reads the definitions in files, by which the administrator of this host registers services and checks.
 
-use super::definition::{CheckDefinition, DefinitionFile, Probe, ServiceDefinition};
+use super::definition::{CheckDefinition, DefinitionFile, DefinitionFileError, InFile, Probe, ServiceDefinition};
+use super::skipped_files::looks_like_definitions;
 use crate::text_file;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
-/// Everything that the files of a directory define. A file with a mistake defines nothing, but does not affect other files.
+/// Everything that the files of a directory define. An invalid file defines nothing, but does not affect other files. A valid definition
+/// that would not work is left out alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Definitions {
     /// Services, by id.
     pub(super) services: BTreeMap<String, ServiceDefinition>,
-    /// Checks that do not belong to a service of a file, by id.
+    /// Checks that are defined outside of a service, by id.
     pub(super) checks: BTreeMap<String, CheckDefinition>,
     pub errors: Vec<DefinitionError>,
+    /// The file and the line of each of `checks`.
+    place_by_check: HashMap<String, (PathBuf, usize)>,
+    /// Files that seem to have definitions, but are not read because of their names.
+    skipped_paths: Vec<PathBuf>,
     /// Services and checks by type and id, and the programs that checks run. Each file is compared with the files before it.
     defined_ids: HashSet<String>,
     script_commands: HashSet<Vec<String>>,
@@ -61,7 +67,38 @@ impl Definitions {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => definitions.add_read_error(dir, format!("read the directory: {error}")),
         }
+        definitions.refuse_checks_of_service_names();
         definitions
+    }
+
+    /// Reads the content of one file by the same rules. Returns `None` if the format is unknown.
+    pub(crate) fn parse(format: &str, text: &str) -> Option<Definitions> {
+        let mut definitions = Definitions::default();
+        definitions.add(Path::new(""), DefinitionFile::parse(format, text)?);
+        definitions.refuse_checks_of_service_names();
+        Some(definitions)
+    }
+
+    /// Returns the services, and the checks that are defined outside of them.
+    pub(crate) fn into_services_and_checks(self) -> (Vec<ServiceDefinition>, Vec<CheckDefinition>) {
+        (self.services.into_values().collect(), self.checks.into_values().collect())
+    }
+
+    /// Describes each file that was not read because of its name.
+    pub fn skipped_files(&self) -> impl Iterator<Item = String> {
+        let describe =
+            |path: &PathBuf| format!("{}: skipped, because only .json, .hcl and .toml are read", path.display());
+        self.skipped_paths.iter().map(describe)
+    }
+
+    /// Describes one of `checks` whose service is not registered.
+    pub(super) fn missing_service_message(&self, check: &CheckDefinition) -> String {
+        let CheckDefinition { id, service_id, .. } = check;
+        let (path, line) = &self.place_by_check[&lowercase_id(id)];
+        format!(
+            "{}:{line}: the check {id:?} does not run, because no service has the id {service_id:?}",
+            path.display()
+        )
     }
 
     /// Returns whether a check runs a script.
@@ -69,7 +106,7 @@ impl Definitions {
         !self.script_commands.is_empty()
     }
 
-    fn add_error(&mut self, path: &Path, line: usize, why: String) {
+    fn add_error(&mut self, path: &Path, DefinitionFileError { line, why }: DefinitionFileError) {
         self.errors.push(DefinitionError { path: path.to_owned(), line, why, kind: DefinitionErrorKind::Invalid });
     }
 
@@ -83,7 +120,13 @@ impl Definitions {
     }
 
     fn add_file(&mut self, path: &Path) {
-        let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
+        let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+        if !EXTENSIONS.contains(&extension) {
+            if looks_like_definitions(path, &EXTENSIONS) {
+                self.skipped_paths.push(path.to_owned());
+            }
+            return;
+        }
         // Opening it would wait for a writer.
         if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
             return self.add_read_error(path, "read the file: it is a named pipe".to_owned());
@@ -92,38 +135,84 @@ impl Definitions {
             Ok(text) => text,
             Err(error) => return self.add_read_error(path, format!("read the file: {error}")),
         };
-        match DefinitionFile::parse(extension, &text) {
-            None => {}
-            Some(Err(error)) => self.add_error(path, error.line, error.why),
-            Some(Ok(document)) => self.add(path, document),
+        if let Some(parsed) = DefinitionFile::parse(extension, &text) {
+            self.add(path, parsed);
         }
     }
 
-    /// Adds either everything that the file defines, or nothing.
-    fn add(&mut self, path: &Path, document: DefinitionFile) {
-        let services = document.services.iter().flat_map(service_and_check_ids);
-        let checks = document.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
-        let mut ids_in_file = HashSet::new();
-        for id in services.chain(checks) {
-            if RESERVED_IDS.contains(&id.as_str()) {
-                let why = format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
-                return self.add_error(path, 1, why);
-            }
-            if self.defined_ids.contains(&id) || ids_in_file.contains(&id) {
-                let why = format!("the id of the {id} is defined twice; change one of them");
-                return self.add_error(path, 1, why);
-            }
-            ids_in_file.insert(id);
-        }
-        self.defined_ids.extend(ids_in_file);
-        let checks = document.services.iter().flat_map(|service| &service.checks).chain(&document.checks);
-        for check in checks {
+    fn add(&mut self, path: &Path, parsed: Result<DefinitionFile, DefinitionFileError>) {
+        let file = match parsed.and_then(|file| self.claim_ids(&file).map(|()| file)) {
+            Ok(file) => file,
+            Err(error) => return self.add_error(path, error),
+        };
+        // The scripts of a refused definition stay allowed, because the catalog keeps its checks until the file is corrected.
+        let of_services = file.services.iter().flat_map(|service| &service.definition.checks);
+        for check in of_services.chain(file.checks.iter().map(|check| &check.definition)) {
             if let Probe::Script { args } = &check.job.probe {
                 self.script_commands.insert(args.clone());
             }
         }
-        self.services.extend(document.services.into_iter().map(|service| (lowercase_id(&service.id), service)));
-        self.checks.extend(document.checks.into_iter().map(|check| (lowercase_id(&check.id), check)));
+        if let Some(error) = file.repeated_member {
+            self.add_error(path, error);
+        }
+        for InFile { definition, mistake, .. } in file.services {
+            match mistake {
+                Some(error) => self.add_error(path, error),
+                None => drop(self.services.insert(lowercase_id(&definition.id), definition)),
+            }
+        }
+        for InFile { definition, line, mistake } in file.checks {
+            if let Some(error) = mistake {
+                self.add_error(path, error);
+                continue;
+            }
+            self.place_by_check.insert(lowercase_id(&definition.id), (path.to_owned(), line));
+            self.checks.insert(lowercase_id(&definition.id), definition);
+        }
+    }
+
+    /// Records all ids of a file, or none if one of them is reserved or taken.
+    fn claim_ids(&mut self, file: &DefinitionFile) -> Result<(), DefinitionFileError> {
+        let services = file.services.iter().map(|service| (service.line, service_and_check_ids(&service.definition)));
+        let checks =
+            file.checks.iter().map(|check| (check.line, vec![format!("check {}", lowercase_id(&check.definition.id))]));
+        let mut ids_in_file = HashSet::new();
+        for (line, ids) in services.chain(checks) {
+            for id in ids {
+                if RESERVED_IDS.contains(&id.as_str()) {
+                    let why =
+                        format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
+                    return Err(DefinitionFileError { line, why });
+                }
+                if self.defined_ids.contains(&id) || ids_in_file.contains(&id) {
+                    let why = format!("the id of the {id} is defined twice; change one of them");
+                    return Err(DefinitionFileError { line, why });
+                }
+                ids_in_file.insert(id);
+            }
+        }
+        self.defined_ids.extend(ids_in_file);
+        Ok(())
+    }
+
+    /// Refuses each check whose `service_id` is only the name of a service. It would wait forever, while that service counts as healthy.
+    fn refuse_checks_of_service_names(&mut self) {
+        let id_by_name: HashMap<String, String> =
+            self.services.values().map(|service| (lowercase_id(&service.name), service.id.clone())).collect();
+        for (id, check) in std::mem::take(&mut self.checks) {
+            let service_id = lowercase_id(&check.service_id);
+            match id_by_name.get(&service_id) {
+                Some(meant) if !self.defined_ids.contains(&format!("service {service_id}")) => {
+                    let (path, line) = self.place_by_check[&id].clone();
+                    let why = format!(
+                        "{:?} is the name of a service; `service_id` takes its id, {meant:?}",
+                        check.service_id
+                    );
+                    self.add_error(&path, DefinitionFileError { line, why });
+                }
+                Some(_) | None => drop(self.checks.insert(id, check)),
+            }
+        }
     }
 
     /// Returns the checks of the services, and the separate ones.
@@ -136,6 +225,8 @@ impl Definitions {
         self.script_commands.contains(args)
     }
 }
+
+const EXTENSIONS: [&str; 3] = ["json", "hcl", "toml"];
 
 /// The rows that the leader registers for each member. Files cannot define them.
 const RESERVED_IDS: [&str; 2] = ["service consul", "check serfhealth"];
@@ -150,15 +241,13 @@ fn service_and_check_ids(service: &ServiceDefinition) -> Vec<String> {
     std::iter::once(format!("service {}", lowercase_id(&service.id))).chain(checks).collect()
 }
 
-/// Returns the files, sorted by name so that each start reads them in the same order.
+/// Returns the files that are not hidden, sorted by name so that each start reads them in the same order.
 fn list_files_sorted(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-        let is_known =
-            path.extension().is_some_and(|extension| ["json", "hcl", "toml"].iter().any(|known| extension == *known));
-        if is_known && !is_hidden && !path.is_dir() {
+        if !is_hidden && !path.is_dir() {
             files.push(path);
         }
     }
@@ -195,6 +284,47 @@ mod tests {
             ),
         ];
         assert_eq!(mistakes, expected);
+    }
+
+    #[test]
+    fn a_definition_that_cannot_work_is_refused_with_its_line_and_the_rest_of_its_file_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = r#"service { name = "web" id = "web1" }
+            service { name = "db"
+                address = "10.0.0.7:5432"
+                check { args = ["/bin/true"] interval = "1s" } }
+            check { name = "by-name" ttl = "1m"
+                service_id = "web" }
+            check { name = "by-id" ttl = "1m" service_id = "web1" }
+            check { name = "of-application" ttl = "1m" service_id = "shop" }"#;
+        std::fs::write(dir.path().join("all.hcl"), text).unwrap();
+        let definitions = Definitions::read(dir.path());
+        assert_eq!(definitions.services.keys().collect::<Vec<_>>(), ["web1"]);
+        assert_eq!(definitions.checks.keys().collect::<Vec<_>>(), ["by-id", "of-application"]);
+        assert_eq!(definitions.errors.iter().map(|error| error.line).collect::<Vec<_>>(), [3, 6]);
+        assert_eq!(definitions.errors[1].why, r#""web" is the name of a service; `service_id` takes its id, "web1""#);
+        assert!(definitions.has_script(&["/bin/true".to_owned()]), "the check that the catalog has keeps running");
+    }
+
+    #[test]
+    fn a_file_with_another_extension_is_reported_only_if_it_was_meant_to_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let service = "# The shop.\nservice {\n  name = \"shop\"\n}\n";
+        let skipped = [("a", service), ("b.JSON", "{\n \"checks\": []}"), ("c.conf", "x"), ("d.tml", "[[services]]")];
+        let others = [
+            ("web.hcl.example", service),
+            ("web.hcl~", service),
+            ("web.conf.bak", service),
+            ("web.disabled", service),
+            ("README", "services are defined here"),
+            ("check.sh", "#!/bin/sh\nservice=web\n"),
+        ];
+        for (name, text) in skipped.iter().chain(&others) {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let definitions = Definitions::read(dir.path());
+        assert_eq!(definitions.skipped_paths, skipped.map(|(name, _)| dir.path().join(name)));
+        assert!(definitions.errors.is_empty() && definitions.services.is_empty());
     }
 
     #[test]

@@ -18,15 +18,19 @@ mod definition_files;
 mod deregistration;
 mod drain;
 mod external;
+mod file_rows;
 mod host_meta;
 mod instance_state;
 mod local_removals;
+mod maintenance;
 mod probe;
 mod recovery;
 mod registrar;
+mod registration;
 mod rows;
 mod runner;
 mod running_checks;
+mod skipped_files;
 mod target;
 
 pub use agent_rows::AgentManagedRows;
@@ -34,17 +38,20 @@ pub use catalog::{
     Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash, subscribe, subscribe_to_health,
     subscribe_to_hosts,
 };
+pub(crate) use definition::status_word;
 pub use definition::{
     CheckDefinition, HttpProbe, Job, JsonError, Probe, ServiceDefinition, TaggedAddress, Thresholds, TlsVerification,
     Weights,
 };
-pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
 pub use external::ExternalChecks;
 pub(crate) use external::{MASK_AS_PASSWORD, RunningExternalChecks, asks_for_checks, checked_hosts, external_job};
+pub use file_rows::DefinedByFile;
+pub(crate) use file_rows::{check_to_write, is_check_of_file, service_to_write};
 pub(crate) use instance_state::{
     check_facts, checks_with_host, failing_checks, failing_since_ms, instance_state, without_drain_marks,
 };
+pub use maintenance::Maintenance;
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
 pub(crate) use recovery::awaits_rare_report;
@@ -59,15 +66,14 @@ use check_state::{CheckState, HostCatalog};
 use deadlines::TtlDeadlines;
 use definition_files::lowercase_id;
 use konsul_api::catalog::OUTPUT_AFTER_REBOOT;
-use konsul_api::catalog::{NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX};
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
-    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration, RegistrationOrigin,
+    CatalogWrite, Check, CheckIdTaken, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration,
 };
 use local_removals::LocalRemovals;
 use probe::truncated;
-use rows::{CatalogChecks, ChecksWithEncodedJobs, maintenance_check};
+use rows::{CatalogChecks, ChecksWithEncodedJobs};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -118,6 +124,10 @@ pub enum ChecksError {
     NoCheck { id: String },
     #[error("{id:?} is reserved for this node as a member of the cluster; use another ID")]
     ReservedId { id: String },
+    #[error(transparent)]
+    CheckIdTaken(#[from] CheckIdTaken),
+    #[error(transparent)]
+    DefinedByFile(#[from] DefinedByFile),
     #[error("CheckID {id:?} does not have associated TTL")]
     NotTtlCheck { id: String },
     #[error(
@@ -135,6 +145,8 @@ pub struct HostChecks {
     shared: Arc<HostChecksState>,
     has_rebooted: bool,
     local_removals: LocalRemovals,
+    /// Requests that change a maintenance share it, and its end by time holds it alone. Otherwise that could undo an extension.
+    maintenance_lock: Arc<RwLock<()>>,
 }
 
 /// The host of an agent, and what the agent needs there.
@@ -225,8 +237,12 @@ impl HostChecks {
             is_draining: AtomicBool::new(false),
             metrics,
         };
-        let host_checks =
-            HostChecks { shared: Arc::new(shared), has_rebooted, local_removals: LocalRemovals::default() };
+        let host_checks = HostChecks {
+            shared: Arc::new(shared),
+            has_rebooted,
+            local_removals: LocalRemovals::default(),
+            maintenance_lock: Arc::default(),
+        };
         let scheduler =
             CheckScheduler::new(host_checks.clone(), resources, host_checks.shared.definitions.subscribe(), boot);
         (host_checks.clone(), ChecksTask { host_checks, scheduler, requests })
@@ -242,7 +258,10 @@ impl HostChecks {
         let definitions = Definitions::read(&self.shared.config.services_dir);
         let mistakes = definitions.errors.clone();
         for mistake in &mistakes {
-            tracing::error!(%mistake, "a file with definitions is not valid and was ignored");
+            tracing::error!(%mistake, "a file with definitions has a mistake");
+        }
+        for skipped in definitions.skipped_files() {
+            tracing::warn!(%skipped, "a file with definitions was not read");
         }
         self.shared.metrics.invalid_definition_files.set(to_u64(mistakes.len()));
         // A reload registers the checks of the files again, even if they are unchanged.
@@ -342,7 +361,8 @@ impl HostChecks {
             .unwrap_or(Err(ChecksError::HostNotRegistered))
     }
 
-    /// Registers a service with its checks. `replace_checks` removes its other checks, except the one that marks maintenance.
+    /// Registers a service with its checks, which replace those of its previous definition. `replace_checks` also removes the checks that
+    /// clients have registered separately.
     pub async fn register_service(
         &self,
         definition: &ServiceDefinition,
@@ -353,24 +373,17 @@ impl HostChecks {
         part.check_ids.extend(definition.checks.iter().map(|check| check.id.clone()));
         let _shared = self.shared.registration_lock.read().await;
         let host = self.wait_until_host_registered(&part).await?;
-        let services = host.services()?;
-        if services.iter().any(|row| is_reserved_by_leader(row.value.origin, row.value.id, &definition.id)) {
-            return Err(ChecksError::ReservedId { id: definition.id.clone() });
-        }
-        let catalog_checks = CatalogChecks::of(&host)?;
-        for check in &definition.checks {
-            refuse_reserved(&catalog_checks, &check.id)?;
-        }
-        let jobs = ChecksWithEncodedJobs::of(&definition.checks);
-        let mut checks = jobs.rows(&catalog_checks, RegistrationOrigin::Agent);
-        if replace_checks {
-            let maintenance_id = lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id));
-            // The mark of maintenance survives only as a part of the registration.
-            checks.extend(catalog_checks.0.get(&maintenance_id).cloned());
-        }
-        let service = rows::service_row(definition, RegistrationOrigin::Agent);
-        let running: Vec<Arc<CheckState>> = catalog_checks.0.keys().filter_map(|id| self.check_state(id)).collect();
-        let registration = Registration { service: Some(service), replace_checks, ..self.registration_of(checks) };
+        let service = Some(registration::service(definition, &host)?);
+        let known = CatalogChecks::of(&host)?;
+        let marked = registration::marked_checks(definition, &known);
+        let jobs = ChecksWithEncodedJobs::of(&marked);
+        let mut checks = registration::checks(&jobs, &known)?;
+        // A registration that replaces checks has to contain those that stay.
+        let surviving = registration::surviving_checks(definition, &known, replace_checks);
+        let replace_checks = surviving.is_some();
+        checks.extend(surviving.into_iter().flatten());
+        let running: Vec<Arc<CheckState>> = known.0.keys().filter_map(|id| self.check_state(id)).collect();
+        let registration = Registration { service, replace_checks, ..self.registration_of(checks) };
         self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
         self.restart_checks(&running, &definition.checks).await
     }
@@ -388,13 +401,13 @@ impl HostChecks {
         if !service_id.is_empty() && !has_service(&host, service_id)? {
             return Err(ChecksError::NoService { id: service_id.clone() });
         }
-        let mut catalog_checks = CatalogChecks::of(&host)?;
-        refuse_reserved(&catalog_checks, &definition.id)?;
-        let running = self.check_state(&lowercase_id(&definition.id));
-        if definition.status.is_some() {
-            // A given status replaces the one in the catalog, so the check is treated as a new one.
-            let id = lowercase_id(&definition.id);
-            catalog_checks.0.remove(&id);
+        let jobs = ChecksWithEncodedJobs::of([definition]);
+        let mut checks = registration::checks(&jobs, &CatalogChecks::of(&host)?)?;
+        let id = lowercase_id(&definition.id);
+        let running = self.check_state(&id);
+        if let Some(status) = definition.status {
+            // A given status replaces the one in the catalog.
+            checks = checks.into_iter().map(|check| Check { status, output: "", ..check }).collect();
             // The status counts as a report, so it lasts for the TTL.
             if let Probe::Ttl(ttl) = &definition.job.probe
                 && let Some(state) = &running
@@ -403,10 +416,23 @@ impl HostChecks {
                 state.renew_ttl(*ttl);
             }
         }
-        let jobs = ChecksWithEncodedJobs::of([definition]);
-        let registration = self.registration_of(jobs.rows(&catalog_checks, RegistrationOrigin::Agent));
-        self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
+        self.write_and_refresh(&CatalogWrite::Register(self.registration_of(checks)), part).await?;
         self.restart_checks(running.as_slice(), std::slice::from_ref(definition)).await
+    }
+
+    /// Refuses a registration that would take or change the row of another owner, as far as this host knows its rows. Writes nothing.
+    pub(crate) async fn refuse_conflicts(
+        &self,
+        service: Option<&ServiceDefinition>,
+        checks: &[CheckDefinition],
+    ) -> Result<(), ChecksError> {
+        let service_ids = service.iter().map(|service| service.id.clone()).collect();
+        let check_ids = checks.iter().map(|check| check.id.clone()).collect();
+        let host = self.selected_rows(&RowSelection { service_ids, check_ids }).await?;
+        if let Some(service) = service {
+            registration::service(service, &host)?;
+        }
+        registration::checks(&ChecksWithEncodedJobs::of(checks), &CatalogChecks::of(&host)?).map(drop)
     }
 
     /// Treats a registration as a new start of its application. Of the registered `checks`, those without a result since a reboot get their
@@ -480,11 +506,13 @@ impl HostChecks {
         Ok(self.write_and_refresh(&CatalogWrite::Deregister(deregistration), part).await?.row_existed)
     }
 
-    /// Removes a check. Returns whether it was registered here.
+    /// Removes a check, unless a file defines it. Returns whether it was registered here.
     pub async fn deregister_check(&self, id: &str) -> Result<bool, ChecksError> {
         let part = RowSelection::check(id);
-        if !self.selected_rows(&part).await?.checks()?.iter().any(|row| is_agent_managed(row.value.origin)) {
-            return Ok(false);
+        let host = self.selected_rows(&part).await?;
+        let Some(row) = host.checks()?.pop().filter(|row| is_agent_managed(row.value.origin)) else { return Ok(false) };
+        if is_check_of_file(&row.value) {
+            return Err(DefinedByFile::check(row.value.id).into());
         }
         let deregistration = Deregistration { node: &self.shared.host_catalog.node, service_id: "", check_id: id };
         Ok(self.write_and_refresh(&CatalogWrite::Deregister(deregistration), part).await?.row_existed)
@@ -515,17 +543,9 @@ impl HostChecks {
         Ok(reported?)
     }
 
-    /// Starts maintenance of a service, or ends it if `reason` is `None`.
-    pub async fn set_service_maintenance(&self, id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
-        if !has_service(&self.selected_rows(&RowSelection::service(id)).await?, id)? {
-            return Err(ChecksError::NoService { id: id.to_owned() });
-        }
-        self.set_maintenance(&format!("{SERVICE_MAINTENANCE_PREFIX}{id}"), id, reason).await
-    }
-
-    /// Starts maintenance of this host, or ends it if `reason` is `None`.
-    pub async fn set_node_maintenance(&self, reason: Option<&str>) -> Result<(), ChecksError> {
-        self.set_maintenance(NODE_MAINTENANCE_CHECK_ID, "", reason).await
+    /// Starts a maintenance, or ends it if `wanted` is `None`. An empty `service_id` stands for the host.
+    pub async fn set_maintenance(&self, service_id: &str, wanted: Option<Maintenance<'_>>) -> Result<(), ChecksError> {
+        maintenance::set(self, service_id, wanted).await
     }
 
     /// Marks this host as shutting down, until another process starts. Returns the number of its instances.
@@ -534,35 +554,6 @@ impl HostChecks {
         let rows = self.host_rows().await?;
         drain::set_mark(&self.shared.host_catalog, &rows, true).await?;
         Ok(to_u64(rows.services()?.len()))
-    }
-
-    /// Starts maintenance with this `reason`, or ends it if that is `None`. If it is already in that state, nothing changes, and the first
-    /// reason is kept.
-    async fn set_maintenance(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
-        let part = RowSelection::check(id);
-        let is_on = !self.wait_until_host_registered(&part).await?.checks()?.is_empty();
-        match reason {
-            Some(reason) if !is_on => {
-                let registration = self.registration_of(vec![maintenance_check(id, service_id, reason)]);
-                self.write_and_refresh(&CatalogWrite::Register(registration), part).await.map(drop)
-            }
-            None if is_on => self.deregister_check(id).await.map(drop),
-            Some(_) | None => Ok(()),
-        }
-    }
-}
-
-/// Returns whether this is a row with this id that the leader maintains.
-fn is_reserved_by_leader(origin: RegistrationOrigin, known: &str, id: &str) -> bool {
-    origin == RegistrationOrigin::Cluster && known.eq_ignore_ascii_case(id)
-}
-
-fn refuse_reserved(known: &CatalogChecks<'_>, check_id: &str) -> Result<(), ChecksError> {
-    match known.0.get(&lowercase_id(check_id)) {
-        Some(check) if check.origin == RegistrationOrigin::Cluster => {
-            Err(ChecksError::ReservedId { id: check_id.to_owned() })
-        }
-        Some(_) | None => Ok(()),
     }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! A definition is compared with the catalog after the files were read, and again if its service was created since then. So a
 //! service that a client deregisters and registers again gets the checks that files define for it. A service or check that the catalog
-//! has lost is registered again, unless this host has removed it.
+//! has lost is registered again, unless this host has removed the service.
 
 use super::catalog::CatalogError;
 use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::{DefinitionError, Definitions, lowercase_id};
+use super::file_rows::is_check_of_file;
 use super::local_removals::LocalRemovals;
 use super::probe::truncated;
 use super::rows::{CatalogChecks, ChecksWithEncodedJobs, LOCAL_FAULTS_CHECK_ID, definition_errors_check, service_row};
@@ -41,8 +42,6 @@ pub(super) struct DefinitionRegistrar {
     service_create_index_by_check: HashMap<String, u64>,
     /// Definitions that the catalog refused, by type and id.
     refusal_by_definition: BTreeMap<String, Refusal>,
-    /// Checks whose service is not registered yet.
-    checks_awaiting_service: HashSet<String>,
     /// Whether the rows of deleted definitions were removed.
     has_removed_undefined: bool,
 }
@@ -71,6 +70,18 @@ impl CatalogRows<'_> {
     fn create_index(&self, service_id: &str) -> Option<u64> {
         self.services.get(service_id).map(|row| row.create_index.get())
     }
+
+    /// Returns whether the files have defined this check for another service before.
+    fn has_moved(&self, check: &CheckDefinition) -> bool {
+        let stored = self.checks.get(&check.id);
+        stored.is_some_and(|stored| is_check_of_file(stored) && stored.require_service(&check.service_id).is_err())
+    }
+
+    /// Returns whether this check waits until a client registers its service.
+    fn lacks_service(&self, check: &CheckDefinition, definitions: &Definitions) -> bool {
+        let id = lowercase_id(&check.service_id);
+        !id.is_empty() && !self.services.contains_key(&id) && !definitions.services.contains_key(&id)
+    }
 }
 
 impl DefinitionRegistrar {
@@ -82,7 +93,6 @@ impl DefinitionRegistrar {
             create_index_by_service: HashMap::new(),
             service_create_index_by_check: HashMap::new(),
             refusal_by_definition: BTreeMap::new(),
-            checks_awaiting_service: HashSet::new(),
             has_removed_undefined: false,
         }
     }
@@ -106,6 +116,13 @@ impl DefinitionRegistrar {
         }
         let services = host.services()?.into_iter().map(|row| (lowercase_id(row.value.id), row)).collect();
         let rows = CatalogRows { services, checks: CatalogChecks::of(host)? };
+        // A check never changes its service. One that the files have moved is removed first, and then registered as a new one.
+        if definitions.errors.is_empty() && definitions.all_checks().any(|check| rows.has_moved(check)) {
+            let removals = self.remove_undefined(definitions, &rows).await?;
+            if removals > 0 {
+                return Ok(removals);
+            }
+        }
         let mut writes = self.write_services(definitions, &rows).await?;
         writes += self.write_checks(definitions, &rows).await?;
         // Lost checks are only sought in a pass without writes, because `rows` lacks the checks that were just written.
@@ -120,7 +137,7 @@ impl DefinitionRegistrar {
             let services = definitions.services.len();
             tracing::info!(services, writes, "the definitions in files were registered in the catalog");
         }
-        Ok(writes + self.publish_definition_errors(&definitions.errors, &rows).await?)
+        Ok(writes + self.publish_unused_definitions(definitions, &rows).await?)
     }
 
     /// Describes the refused definitions.
@@ -132,22 +149,34 @@ impl DefinitionRegistrar {
         of_files.map(|(key, refusal)| format!("the cluster refuses the {key}: {}", refusal.why))
     }
 
-    /// Reports the mistakes and the refusals as a check in the catalog, where operators see them without the log of this host. Returns the
-    /// number of writes: 0 or 1.
-    async fn publish_definition_errors(
+    /// Reports the definitions that are not in force as a check in the catalog, where operators see them without the log of this host.
+    /// Removes that check if there are none. Returns the number of writes: 0 or 1.
+    async fn publish_unused_definitions(
         &mut self,
-        mistakes: &[DefinitionError],
+        definitions: &Definitions,
         rows: &CatalogRows<'_>,
     ) -> Result<usize, ChecksError> {
-        let lines: Vec<String> =
-            mistakes.iter().map(DefinitionError::redacted_message).chain(self.refusals()).collect();
+        let waiting = definitions.checks.values().filter(|check| rows.lacks_service(check, definitions));
+        let lines: Vec<String> = (definitions.errors.iter().map(DefinitionError::redacted_message))
+            .chain(self.refusals())
+            .chain(definitions.skipped_files())
+            .chain(waiting.map(|check| definitions.missing_service_message(check)))
+            .collect();
         let output = truncated(&lines.join("\n"), ERROR_OUTPUT_BYTES_MAX);
         let check = definition_errors_check(&output);
+        if lines.is_empty() {
+            if rows.checks.get(check.id).is_none_or(|stored| stored.origin != check.origin) {
+                return Ok(0);
+            }
+            let report = Deregistration { node: &self.host_catalog.node, service_id: "", check_id: check.id };
+            self.host_catalog.catalog.write(&CatalogWrite::Deregister(report)).await?;
+            return Ok(1);
+        }
         let key = format!("check {}", check.id);
-        if lines.is_empty() || rows.checks.contains_equal(&check) || !self.is_attempt_due(&key) {
+        if rows.checks.contains_equal(&check) || !self.is_attempt_due(&key) {
             return Ok(0);
         }
-        let outcome = self.register(None, vec![check]).await?;
+        let outcome = self.register(None, vec![check], rows).await?;
         Ok(usize::from(self.record_outcome(key, &outcome)))
     }
 
@@ -219,13 +248,7 @@ impl DefinitionRegistrar {
             let service_id = &definition.service_id;
             let service_create_index =
                 if service_id.is_empty() { Some(0) } else { rows.create_index(&lowercase_id(service_id)) };
-            let Some(service_create_index) = service_create_index else {
-                if !definitions.services.contains_key(&lowercase_id(service_id)) {
-                    self.record_awaited_service(id, service_id);
-                }
-                continue;
-            };
-            self.checks_awaiting_service.remove(id);
+            let Some(service_create_index) = service_create_index else { continue };
             let is_up_to_date = self.service_create_index_by_check.get(id) == Some(&service_create_index);
             if !is_up_to_date && self.is_attempt_due(&format!("check {id}")) {
                 due.push((id, service_create_index, definition));
@@ -246,18 +269,6 @@ impl DefinitionRegistrar {
             }
         }
         Ok(writes)
-    }
-
-    /// Records that a check waits until a client registers its service. It is logged once.
-    fn record_awaited_service(&mut self, check_id: &str, service_id: &str) {
-        let is_new = self.checks_awaiting_service.insert(check_id.to_owned());
-        if is_new {
-            tracing::info!(
-                check = check_id,
-                service = service_id,
-                "a check from a file waits until its service is registered"
-            );
-        }
     }
 
     /// Registers the checks that another client has removed. They begin as critical whatever their initial status is, because they may
@@ -283,8 +294,8 @@ impl DefinitionRegistrar {
         Ok(writes)
     }
 
-    /// Returns whether a check is missing from the catalog and may be registered now. It may not if its service is missing too, if this
-    /// host has removed it itself, or if it or its service was refused a short time ago.
+    /// Returns whether a check is missing from the catalog and may be registered now. It may not if its service is missing too, or if
+    /// it or its service was refused a short time ago.
     fn should_restore(&self, check: &CheckDefinition, rows: &CatalogRows<'_>) -> bool {
         let id = lowercase_id(&check.id);
         if rows.checks.0.contains_key(&id) {
@@ -293,7 +304,6 @@ impl DefinitionRegistrar {
         let service_id = lowercase_id(&check.service_id);
         let has_owner = service_id.is_empty() || rows.services.contains_key(&service_id);
         has_owner
-            && !self.local_removals.has_check(&id)
             && self.is_attempt_due(&format!("check {id}"))
             && self.is_attempt_due(&format!("service {service_id}"))
     }
@@ -302,11 +312,7 @@ impl DefinitionRegistrar {
     /// again only after a pause, because each attempt is an entry in the log of the cluster.
     fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
         let Outcome::Refused(why) = outcome else {
-            let was_refused = self.refusal_by_definition.remove(&what).is_some();
-            if was_refused {
-                // `remove_undefined` has to run again: it removes the check that reports refusals once none is left.
-                self.has_removed_undefined = false;
-            }
+            self.refusal_by_definition.remove(&what);
             return true;
         };
         if !self.refusal_by_definition.contains_key(&what) {
@@ -317,7 +323,6 @@ impl DefinitionRegistrar {
     }
 
     /// Registers a service with its checks, unless the catalog has equal rows. With `enable_tag_override`, the tags in the catalog stay.
-    /// Also forgets that this host has removed any of these checks.
     async fn write_service(
         &self,
         definition: &ServiceDefinition,
@@ -330,26 +335,34 @@ impl DefinitionRegistrar {
         {
             wanted.tags.clone_from(&before.tags);
         }
-        definition.checks.iter().for_each(|check| self.local_removals.forget_check(&lowercase_id(&check.id)));
         let jobs = ChecksWithEncodedJobs::of(&definition.checks);
         let checks = jobs.rows(&rows.checks, RegistrationOrigin::ConfigFile);
         if before == Some(&wanted) && checks.iter().all(|check| rows.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
-        self.register(Some(wanted), checks).await
+        self.register(Some(wanted), checks, rows).await
     }
 
     async fn write_check(&self, definition: &CheckDefinition, rows: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
-        self.local_removals.forget_check(&lowercase_id(&definition.id));
         let jobs = ChecksWithEncodedJobs::of([definition]);
         let checks = jobs.rows(&rows.checks, RegistrationOrigin::ConfigFile);
         if checks.iter().all(|check| rows.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
-        self.register(None, checks).await
+        self.register(None, checks, rows).await
     }
 
-    async fn register(&self, service: Option<Service<'_>>, checks: Vec<Check<'_>>) -> Result<Outcome, ChecksError> {
+    async fn register(
+        &self,
+        service: Option<Service<'_>>,
+        checks: Vec<Check<'_>>,
+        rows: &CatalogRows<'_>,
+    ) -> Result<Outcome, ChecksError> {
+        for check in &checks {
+            if let Some(Err(taken)) = rows.checks.get(check.id).map(|stored| stored.require_service(check.service_id)) {
+                return Ok(Outcome::Refused(taken.to_string()));
+            }
+        }
         let node = Node { name: &self.host_catalog.node, ..Node::default() };
         let registration = Registration { node, skip_node_update: true, service, checks, replace_checks: false };
         match self.host_catalog.catalog.write(&CatalogWrite::Register(registration)).await {
@@ -378,7 +391,7 @@ impl DefinitionRegistrar {
         }
         for (id, check) in &rows.checks.0 {
             if check.origin == RegistrationOrigin::ConfigFile
-                && !self.is_check_defined(definitions, id, check.service_id)
+                && !is_check_defined(definitions, id, check.service_id)
                 && !removed_services.contains(&lowercase_id(check.service_id))
             {
                 deregistrations.push(CatalogWrite::Deregister(Deregistration {
@@ -395,16 +408,16 @@ impl DefinitionRegistrar {
         }
         Ok(deregistrations.len())
     }
+}
 
-    /// Returns whether a file defines this check, or this host maintains it itself. `id`: in lower case.
-    fn is_check_defined(&self, definitions: &Definitions, id: &str, service_id: &str) -> bool {
-        let is_own_check = id == LOCAL_FAULTS_CHECK_ID
-            || id == SHUTDOWN_CHECK_ID
-            || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some());
-        if is_own_check || definitions.checks.contains_key(id) {
-            return true;
-        }
-        let Some(service) = definitions.services.get(&lowercase_id(service_id)) else { return false };
-        service.checks.iter().any(|check| lowercase_id(&check.id) == id)
+/// Returns whether a file defines this check for this service, or this host maintains it itself. `id`: in lower case.
+fn is_check_defined(definitions: &Definitions, id: &str, service_id: &str) -> bool {
+    if [LOCAL_FAULTS_CHECK_ID, SHUTDOWN_CHECK_ID, DEFINITION_ERRORS_CHECK_ID].contains(&id) {
+        return true;
     }
+    if let Some(check) = definitions.checks.get(id) {
+        return check.service_id.eq_ignore_ascii_case(service_id);
+    }
+    let Some(service) = definitions.services.get(&lowercase_id(service_id)) else { return false };
+    service.checks.iter().any(|check| lowercase_id(&check.id) == id)
 }

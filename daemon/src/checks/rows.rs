@@ -59,11 +59,9 @@ impl<'d> ChecksWithEncodedJobs<'d> {
     pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: RegistrationOrigin) -> Vec<Check<'r>> {
         let mut rows = Vec::with_capacity(self.0.len());
         for (definition, agent_run_spec) in &self.0 {
-            let (status, output) = match known.0.get(&lowercase_id(&definition.id)) {
-                Some(check) if check.service_id.eq_ignore_ascii_case(&definition.service_id) => {
-                    (check.status, check.output)
-                }
-                Some(_) | None => (definition.status.unwrap_or(CheckStatus::Critical), ""),
+            let (status, output) = match known.get(&definition.id) {
+                Some(check) => (check.status, check.output),
+                None => (definition.status.unwrap_or(CheckStatus::Critical), ""),
             };
             rows.push(Check {
                 id: &definition.id,
@@ -90,9 +88,13 @@ impl<'r> CatalogChecks<'r> {
         Ok(CatalogChecks(host.checks()?.into_iter().map(|row| (lowercase_id(row.value.id), row.value)).collect()))
     }
 
+    pub(super) fn get(&self, id: &str) -> Option<&Check<'r>> {
+        self.0.get(&lowercase_id(id))
+    }
+
     /// Returns whether the catalog already has an equal check.
     pub(super) fn contains_equal(&self, check: &Check<'_>) -> bool {
-        let Some(known) = self.0.get(&lowercase_id(check.id)) else { return false };
+        let Some(known) = self.get(check.id) else { return false };
         // The catalog fills in these fields from the service.
         let filled = Check {
             node: known.node,
@@ -104,39 +106,14 @@ impl<'r> CatalogChecks<'r> {
     }
 }
 
-/// Returns the check that marks a service as in maintenance, or the host if `service_id` is empty.
-pub(super) fn maintenance_check<'r>(id: &'r str, service_id: &'r str, reason: &'r str) -> Check<'r> {
-    let (name, default_reason) = if service_id.is_empty() {
-        (
-            "Node Maintenance Mode",
-            "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.",
-        )
-    } else {
-        (
-            "Service Maintenance Mode",
-            "Maintenance mode is enabled for this service, but no reason was provided. This is a default message.",
-        )
-    };
-    Check {
-        id,
-        name,
-        status: CheckStatus::Critical,
-        notes: if reason.is_empty() { default_reason } else { reason },
-        service_id,
-        kind: "maintenance",
-        origin: RegistrationOrigin::Agent,
-        ..Check::default()
-    }
-}
-
-/// Returns the check that reports mistakes in the files of a host. It passes, because any other status would withdraw the services that
-/// work. Like the rows of deleted definitions, it is removed when the files have no mistake.
+/// Returns the check that reports the definitions that a host does not use. It passes, because any other status would withdraw the
+/// services that work.
 pub(super) fn definition_errors_check(output: &str) -> Check<'_> {
     Check {
         id: DEFINITION_ERRORS_CHECK_ID,
-        name: "Ignored files with definitions",
+        name: "Ignored definitions",
         status: CheckStatus::Passing,
-        notes: "correct these files, then run `systemctl reload konsul`; `konsuld --check-config` on the host explains each mistake",
+        notes: "correct these definitions, then run `systemctl reload konsul`; `konsuld --check-config` on the host explains each mistake",
         output,
         origin: RegistrationOrigin::ConfigFile,
         ..Check::default()

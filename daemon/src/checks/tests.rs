@@ -1,5 +1,7 @@
 //! Tests the agent with a real state, but without a cluster.
 
+mod ownership;
+
 use super::check_state::{CheckState, HostCatalog};
 use super::probe::CheckResult;
 use super::*;
@@ -8,8 +10,8 @@ use crate::watch::Watches;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use konsul_state::{
-    Command, CommandTimes, FormCluster, Index, Proposal, SERF_HEALTH, StateError, VERSION_OF_SESSIONS, View,
-    prepend_times,
+    Command, CommandTimes, FormCluster, Index, Proposal, RegistrationOrigin, SERF_HEALTH, StateError,
+    VERSION_OF_SESSIONS, View, prepend_times,
 };
 use std::collections::BTreeMap;
 
@@ -314,17 +316,17 @@ async fn maintenance_is_a_critical_check_that_stays_when_the_service_is_register
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web"}"#);
     running.agent.register_service(&web, false).await.unwrap();
-    running.agent.set_service_maintenance("web", Some("why")).await.unwrap();
-    running.agent.set_service_maintenance("web", Some("another reason")).await.unwrap();
+    running.agent.set_maintenance("web", Some(Maintenance::starting_now("why", None))).await.unwrap();
+    running.agent.set_maintenance("web", Some(Maintenance::starting_now("another reason", None))).await.unwrap();
     running.agent.register_service(&web, true).await.unwrap();
     {
         let view = state.scratch.store().view().unwrap();
         let check = view.check("n1", "_service_maintenance:web").unwrap().unwrap().value;
         assert_eq!((check.status, check.notes), (CheckStatus::Critical, "why"));
     }
-    running.agent.set_service_maintenance("web", None).await.unwrap();
+    running.agent.set_maintenance("web", None).await.unwrap();
     assert_eq!(state.status("_service_maintenance:web"), None);
-    let unknown = running.agent.set_service_maintenance("none", Some("")).await.unwrap_err();
+    let unknown = running.agent.set_maintenance("none", Some(Maintenance::default())).await.unwrap_err();
     assert!(matches!(unknown, ChecksError::NoService { .. }), "{unknown}");
     running.stop().await;
 }
@@ -381,12 +383,16 @@ async fn a_file_defined_check_waits_for_its_service_without_blocking_other_check
     std::fs::write(dir.path().join("b.json"), check("of-host", "")).unwrap();
     let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     until("the other check is there", || state.status("of-host").is_some()).await;
+    let report = || state.status(konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID);
+    let waits = r#"a.json:1: the check "early" does not run, because no service has the id "later""#;
+    until("the waiting check is reported", || report().is_some_and(|(_, output)| output.ends_with(waits))).await;
     let before = *state.index.lock().unwrap();
     running.agent.refresh_running_checks(None).await;
     running.agent.refresh_running_checks(None).await;
     assert_eq!(*state.index.lock().unwrap(), before, "nothing is written for a check that has to wait");
     running.agent.register_service(&service(r#"{"Name":"later"}"#), false).await.unwrap();
     until("it is registered after its service", || state.status("early").is_some()).await;
+    until("the report has ended", || report().is_none()).await;
     running.stop().await;
 }
 

@@ -1,6 +1,6 @@
 //! Changes of the services and checks of a host, as clients request them.
 
-use crate::checks::{CheckDefinition, DefinitionFile, ServiceDefinition, status_word};
+use crate::checks::{CheckDefinition, Definitions, ServiceDefinition, status_word};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
@@ -15,7 +15,7 @@ use std::fmt;
 pub(crate) enum RequestedChange {
     RegisterService {
         service: ServiceDefinition,
-        /// Whether the checks are removed that the definition does not contain.
+        /// Whether all other checks are removed, even those that were registered on their own.
         replaces_checks: bool,
     },
     DeregisterService(String),
@@ -99,11 +99,13 @@ impl fmt::Display for RequestedChange {
 /// Reads the services and checks in a file with definitions.
 fn parse_definitions_file(format: &str, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
     let text = konsul_api::text::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let Some(document) = DefinitionFile::parse(format, &text) else {
+    let Some(definitions) = Definitions::parse(format, &text) else {
         return Err(ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl")));
     };
-    let DefinitionFile { services, checks } =
-        document.map_err(|error| ApiError::bad_request(format!("line {}: {error}", error.line)))?;
+    if let Some(mistake) = definitions.errors.first() {
+        return Err(ApiError::bad_request(format!("line {}: {}", mistake.line, mistake.why)));
+    }
+    let (services, checks) = definitions.into_services_and_checks();
     let services =
         services.into_iter().map(|service| RequestedChange::RegisterService { service, replaces_checks: false });
     Ok(services.chain(checks.into_iter().map(RequestedChange::RegisterCheck)).collect())

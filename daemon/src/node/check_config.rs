@@ -29,6 +29,7 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
         let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
+    warnings.extend(definitions.skipped_files().map(|text| Problem::in_section("agent", text)));
     let mut mistakes = Vec::new();
     // A start check ignores mistakes in service files, because a node also starts with them.
     if start.is_none() {

@@ -3,7 +3,7 @@
 use super::cluster::member_problem_id;
 use crate::checks::{check_facts, is_maintenance};
 use konsul_api::availability::{CheckFacts, InstanceState};
-use konsul_api::catalog::{SHUTDOWN_CHECK_ID, VERSION_META_KEY};
+use konsul_api::catalog::{SHUTDOWN_CHECK_ID, VERSION_META_KEY, maintenance_end_ms};
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, NextStep, Problem, ProblemReason, Severity};
@@ -171,12 +171,15 @@ fn shows_absence(check: &Check<'_>) -> bool {
 /// Describes the maintenance that this check marks.
 fn maintenance_problem(check: &Check<'_>) -> Problem {
     let host = check.node;
-    let (name, id, text) = if check.service_id.is_empty() {
+    let (name, id, mut text) = if check.service_id.is_empty() {
         (host, format!("maintenance/{host}"), format!("{host} is in maintenance"))
     } else {
         let text = format!("{} on {host} is in maintenance", check.service_name);
         (check.service_name, format!("maintenance/{host}/{}", check.service_id), text)
     };
+    if maintenance_end_ms(check.output).is_some() {
+        text = format!("{text} {}", check.output);
+    }
     let reason =
         if check.service_id.is_empty() { ProblemReason::HostMaintenance } else { ProblemReason::ServiceMaintenance };
     let cause = maintenance_reason(check.notes).unwrap_or_default();

@@ -6,7 +6,10 @@ use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{CheckStatus, RegistrationOrigin, SERF_HEALTH, StateError, View};
 
-/// Returns one problem for each host that ignores files with definitions. The host reports them in a check that passes.
+/// The most definitions that the cause of a problem names.
+const CAUSE_LINES_MAX: usize = 5;
+
+/// Returns one problem for each host that does not use some definitions in its files. The host reports them in a check that passes.
 pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateError> {
     let mut found = Vec::new();
     for node in view.nodes()? {
@@ -17,19 +20,25 @@ pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateEr
         else {
             continue;
         };
-        let explanation = Explanation {
-            cause: row.value.output.lines().next().unwrap_or_default().to_owned(),
-            ..Explanation::default()
-        };
+        let explanation = Explanation { cause: first_lines(row.value.output), ..Explanation::default() };
         let problem = host_problem(
             host,
             DEFINITION_ERRORS_CHECK_ID,
             ProblemReason::DefinitionsIgnored,
-            format!("{host} ignores a file with service definitions"),
+            format!("{host} ignores service definitions"),
         );
         found.push(Problem { output: row.value.output.to_owned(), explanation, ..problem });
     }
     Ok(found)
+}
+
+/// Joins the first lines of a report, and counts the others.
+fn first_lines(report: &str) -> String {
+    let shown = report.lines().take(CAUSE_LINES_MAX).collect::<Vec<_>>().join("; ");
+    match report.lines().skip(CAUSE_LINES_MAX).count() {
+        0 => shown,
+        more => format!("{shown}; and {more} more"),
+    }
 }
 
 /// Returns one problem for each agent that reports faults. The report of a silent one is outdated.

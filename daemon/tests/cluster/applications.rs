@@ -250,9 +250,10 @@ fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
     let database = TcpListener::bind(address).unwrap();
     let flags = format!("--address 10.7.7.7 --name web --interval 1s --tcp {address}");
     let register = |more: &str| konsulctl::run(agent, &format!("services register --host db1 {more}"));
-    for (unservable, warning) in [("10.7.7.7:80", "DNS cannot return"), ("db.test", "dns.recursors")] {
-        let output = register(&flags.replace("10.7.7.7", unservable));
-        assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains(warning), "{output:?}");
+    for (address, code, text) in [("10.7.7.7:80", 2, "without a port"), ("db.test", 0, "dns.recursors")] {
+        let output = register(&flags.replace("10.7.7.7", address));
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(text), "{output:?}");
     }
     for wrong in ["retries=2", "timeout=3", "tls_skip_verify=yes"] {
         assert_eq!(register(&format!("{flags} --check {wrong}")).status.code(), Some(2), "{wrong}");

@@ -2,7 +2,7 @@
 
 use crate::support::agents::{join, register, servers, token_of, wait_status};
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, send_as, wait_until};
+use crate::support::{Cluster, Node, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Read as _;
@@ -52,36 +52,94 @@ fn an_agent_without_a_certificate_closes_https_connections_and_is_reported() {
 }
 
 #[test]
-fn a_host_restores_what_others_remove_of_its_files_and_keeps_its_checks() {
+fn other_hosts_cannot_change_what_the_files_of_a_host_define_or_remove_its_checks() {
     let cluster = servers(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let dir = cluster.dir.join("services.d");
     fs::create_dir(&dir).unwrap();
-    let web = json!({ "service": { "name": "web", "check": { "ttl": "1h", "status": "passing" } } });
-    fs::write(dir.join("web.json"), web.to_string()).unwrap();
+    let web = json!({ "name": "web", "port": 80, "enable_tag_override": true, "check": { "ttl": "1h", "status": "passing" } });
+    fs::write(dir.join("web.json"), json!({ "service": web }).to_string()).unwrap();
     agent.replace_in_config("[node]\n", &format!("[agent]\nservices_dir = {dir:?}\n[node]\n"));
     join(agent, &token_of(server));
     wait_status(server, agent, "service:web", "passing");
-    let put = |host: &Node, path: &str, body: Value| {
-        let reply = send_as(host, "", &format!("PUT {path}"), &body.to_string());
-        assert_eq!(reply.status, 200, "{reply}");
-    };
-    let instances =
-        |query: &str| server.get(&format!("/v1/health/service/{query}")).unwrap().json::<Vec<Value>>().len();
-
-    put(server, "/v1/catalog/deregister", json!({ "Node": agent.name, "ServiceID": "web" }));
-    wait_status(server, agent, "service:web", "passing");
-    let check = json!({ "Node": agent.name, "CheckID": "service:web" });
-    put(server, "/v1/txn", json!([{ "Check": { "Verb": "delete", "Check": check } }]));
-    wait_status(server, agent, "service:web", "critical");
-
     register(agent, &json!({ "Name": "dead", "Check": { "TTL": "1h" } }));
-    put(server, "/v1/catalog/deregister", json!({ "Node": agent.name, "CheckID": "service:dead" }));
-    assert_eq!([instances("dead"), instances("dead?passing")], [1, 0]);
+    let put = |host: &Node, path: &str, body: &Value| send_as(host, "", &format!("PUT /v1/{path}"), &body.to_string());
+    let instances = |query: &str| server.get(&format!("/v1/health/service/{query}")).unwrap().json::<Vec<Value>>();
+
+    let name = &agent.name;
+    let registration = |member: &str, row: &Value| json!({ "Node": name, "SkipNodeUpdate": true, member: row });
+    let of_service = |verb: &str, row: &Value| json!([{ "Service": { "Verb": verb, "Node": name, "Service": row } }]);
+    let of_check = |verb: &str, row: &Value| json!([{ "Check": { "Verb": verb, "Check": row } }]);
+    let elsewhere = json!({ "Service": "web", "Address": "10.9.9.9" });
+    let mut refused = vec![
+        ("catalog/register", registration("Service", &elsewhere)),
+        ("catalog/deregister", json!({ "Node": name, "ServiceID": "web" })),
+        ("txn", of_service("set", &elsewhere)),
+        ("txn", of_service("delete", &elsewhere)),
+    ];
+    for id in ["service:web", "service:dead"] {
+        let of_host = json!({ "Node": name, "CheckID": id });
+        refused.extend([
+            ("catalog/register", registration("Check", &of_host)),
+            ("txn", of_check("set", &of_host)),
+            ("txn", of_check("delete", &of_host)),
+            ("catalog/deregister", of_host),
+        ]);
+    }
+    for (path, body) in &refused {
+        for host in [server, agent] {
+            assert_eq!(put(host, path, body).status, 409, "{path} {body}");
+        }
+    }
+    let thief = json!({ "Name": "thief", "Check": { "CheckID": "service:dead", "TTL": "1h" } });
+    assert_eq!(put(agent, "agent/service/register", &thief).status, 409);
+    assert_eq!([instances("dead").len(), instances("dead?passing").len()], [1, 0]);
+    let tags = registration("Service", &json!({ "Service": "web", "Tags": ["primary"] }));
+    assert_eq!(put(server, "catalog/register", &tags).status, 200);
+    assert_eq!(instances("web?tag=primary")[0]["Service"]["Port"], 80);
+
+    // The services of a lost host can be removed, and return with it.
+    agent.terminate();
+    wait_status(server, agent, "serfHealth", "critical");
+    assert_eq!(put(server, "catalog/deregister", &json!({ "Node": name, "ServiceID": "web" })).status, 200);
+    agent.start();
+    wait_status(server, agent, "service:web", "passing");
 
     // The host's own clients decide, as in Consul. The next registration shows that the host has read the catalog again.
-    put(agent, "/v1/agent/service/deregister/web", Value::Null);
+    assert_eq!(put(agent, "agent/service/deregister/web", &Value::Null).status, 200);
     register(agent, &json!({ "Name": "later", "Check": { "TTL": "1s", "Status": "passing" } }));
     wait_status(server, agent, "service:later", "critical");
-    assert_eq!(instances("web"), 0);
+    assert_eq!(instances("web").len(), 0);
+
+    // A registration is refused before it is queued, because its client would not learn of a later refusal.
+    server.terminate();
+    assert_eq!(put(agent, "agent/service/register", &thief).status, 409);
+}
+
+#[test]
+fn an_agent_reports_the_definitions_that_it_does_not_use_and_ends_a_maintenance_by_itself() {
+    let cluster = servers(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    let dir = cluster.dir.join("services.d");
+    fs::create_dir(&dir).unwrap();
+    let text = r#"service { name = "web" check { ttl = "1h" status = "passing" } }
+        service { name = "db" address = "10.0.0.7:5432" }
+        check { name = "typo" service_id = "wbe" ttl = "1h" }"#;
+    fs::write(dir.join("all.hcl"), text).unwrap();
+    fs::write(dir.join("shop.yaml"), "service:\n  name: shop\n").unwrap();
+    agent.replace_in_config("[node]\n", &format!("[agent]\nservices_dir = {dir:?}\n[node]\n"));
+    join(agent, &token_of(server));
+    wait_status(server, agent, "service:web", "passing");
+    for report in ["all.hcl:2: the definition is not valid", "all.hcl:3: the check", "shop.yaml: skipped"] {
+        wait_reported(server, report, true);
+    }
+
+    let printed = konsulctl::run_ok(agent, "maintenance on web --for 1h");
+    assert!(printed.starts_with("in maintenance until 2"), "{printed}");
+    wait_reported(server, "is in maintenance until 2", true);
+    for query in ["enable=true&for=0s", "enable=true&for=soon", "enable=false&for=1h"] {
+        assert_eq!(send_as(agent, "", &format!("PUT /v1/agent/maintenance?{query}"), "").status, 400, "{query}");
+    }
+    konsulctl::run_ok(agent, "maintenance on web --for 1s");
+    wait_reported(server, "is in maintenance", false);
 }

@@ -5,12 +5,13 @@ use crate::{
     client::{ApiRequest, ApiResponse, path::Path},
     context::Context,
     exit::{Exit, usage_error},
-    external_service::ExternalService,
+    external_service::{ExternalService, api_name_of_check_setting},
     file,
+    format::duration,
 };
-use konsul_api::{agent::AgentService, headers};
+use konsul_api::{agent::AgentService, catalog::MaintenanceEnd, headers};
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 /// `konsulctl services register` and `deregister`.
 #[derive(Debug, clap::Subcommand)]
@@ -64,8 +65,8 @@ pub(crate) struct RegisterArgs {
     /// Time between two checks
     #[arg(long, value_name = "DURATION", requires = "name", default_value = "10s")]
     interval: String,
-    /// With --host, a setting of the check as in a service file: timeout, a threshold or a TLS setting; may be repeated
-    #[arg(long = "check", value_name = "KEY=VALUE", requires = "host", value_parser = parse_check_setting)]
+    /// A setting of the check as in a service file: timeout, expected_status, a threshold or a TLS setting; may be repeated
+    #[arg(long = "check", value_name = "KEY=VALUE", requires = "CheckArgs", value_parser = parse_check_setting)]
     check_settings: Vec<(String, Value)>,
     #[command(flatten)]
     check: CheckArgs,
@@ -73,7 +74,9 @@ pub(crate) struct RegisterArgs {
 
 fn parse_check_setting(text: &str) -> Result<(String, Value), String> {
     let (name, value) = text.split_once('=').ok_or("write it as in timeout=3s or tls_skip_verify=true")?;
-    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+    let value = serde_json::from_str(value).unwrap_or_else(|_| value.into());
+    api_name_of_check_setting(name, &value)?;
+    Ok((name.to_owned(), value))
 }
 
 /// The check of a service that is registered by flags.
@@ -99,7 +102,7 @@ struct CheckArgs {
 #[command(
     after_help = "A service in maintenance has a critical check, so clients do not find it. The command applies to \
                   the host that receives the request.\n\n\
-                  Examples:\n  konsulctl maintenance on --reason \"new disk\"\n  konsulctl maintenance on web\n  \
+                  Examples:\n  konsulctl maintenance on --reason \"new disk\"\n  konsulctl maintenance on web --for 1h\n  \
                   konsulctl maintenance off web"
 )]
 pub(crate) enum MaintenanceCommand {
@@ -110,6 +113,9 @@ pub(crate) enum MaintenanceCommand {
         /// Shown in the notes of the check
         #[arg(long, default_value = "")]
         reason: String,
+        /// End the maintenance after this time [default: only `maintenance off` ends it]
+        #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+        duration: Option<Duration>,
     },
     /// End maintenance mode
     Off {
@@ -134,7 +140,10 @@ impl RegisterArgs {
     /// Returns the body of the request for a service that is described by flags.
     fn definition(&self, name: &str) -> Value {
         let Self { id, address, port, tags, .. } = self;
-        let check = self.check.definition(&self.interval);
+        let mut check = self.check.definition(&self.interval);
+        if let Some(Value::Object(fields)) = &mut check {
+            fields.extend(self.check_settings.iter().cloned());
+        }
         let tags = if tags.is_empty() { None } else { Some(tags) };
         let mut service =
             json!({ "Name": name, "ID": id, "Address": address, "Port": port, "Tags": tags, "Check": check });
@@ -233,17 +242,27 @@ async fn deregister_external(host: &str, id: &str, context: &Context) -> anyhow:
 }
 
 pub(crate) async fn run_maintenance(maintenance: &MaintenanceCommand, context: &Context) -> anyhow::Result<Exit> {
-    let (service, enable, reason) = match maintenance {
-        MaintenanceCommand::On { service, reason } => (service.as_deref(), true, reason.as_str()),
-        MaintenanceCommand::Off { service } => (service.as_deref(), false, ""),
+    let (service, enable, reason, duration) = match maintenance {
+        MaintenanceCommand::On { service, reason, duration } => (service.as_deref(), true, reason.as_str(), *duration),
+        MaintenanceCommand::Off { service } => (service.as_deref(), false, "", None),
     };
     let path = match service {
         Some(id) => Path::of_object("/v1/agent/service/maintenance/", id),
         None => Path::new("/v1/agent/maintenance"),
     };
     let path = path.with_param("enable", &enable).with_param("reason", reason);
-    context.client.send_expecting_success(&ApiRequest::put(path)).await?;
+    let path = path.with_optional_param("for", duration.map(duration::to_query_value));
+    let response = context.client.send_expecting_success(&ApiRequest::put(path)).await?;
     let subject = service.unwrap_or("this host");
+    if duration.is_some() {
+        anyhow::ensure!(
+            response.length() != Some(0),
+            "the maintenance of {subject} has begun, but will not end by itself, because this host's konsuld is older than \
+             2.0; end it with `konsulctl maintenance off`"
+        );
+        let end: MaintenanceEnd = response.json().await?;
+        return context.output.print_result(&end, || format!("in maintenance until {}: {subject}", end.until));
+    }
     let state = if enable { "in maintenance" } else { "in service" };
     context.output.print_result(&true, || format!("{state}: {subject}"))
 }
@@ -268,16 +287,22 @@ mod tests {
         let register = parse(&["--name", "db", "--port", "5432", "--tag", "a", "--unit", "db.service"]).unwrap();
         let expected = json!({ "Name": "db", "Port": 5432, "Tags": ["a"], "Check": { "Unit": "db.service" } });
         assert_eq!(register.definition("db"), expected);
-        let checked = parse(&["--name", "web", "--http", "http://h/", "--interval", "3s"]).unwrap();
-        let check = json!({ "HTTP": "http://h/", "Interval": "3s" });
+        let checked =
+            parse(&["--name", "web", "--http", "http://h/", "--interval", "3s", "--check", "expected_status=401"])
+                .unwrap();
+        let check = json!({ "HTTP": "http://h/", "Interval": "3s", "expected_status": 401 });
         assert_eq!(checked.definition("web"), json!({ "Name": "web", "Check": check }));
     }
 
     #[test]
     fn register_requires_either_a_file_or_a_name_and_refuses_conflicting_flags() {
-        for wrong in
-            [&[][..], &["web.hcl", "--name", "web"], &["--port", "80"], &["--name", "a", "--tcp", "h:1", "--ttl", "5s"]]
-        {
+        for wrong in [
+            &[][..],
+            &["web.hcl", "--name", "web"],
+            &["--port", "80"],
+            &["--name", "a", "--check", "timeout=3s"],
+            &["--name", "a", "--tcp", "h:1", "--ttl", "5s"],
+        ] {
             assert!(parse(wrong).is_err(), "{wrong:?}");
         }
         assert_eq!(parse(&["web.hcl"]).unwrap().file, Some("web.hcl".into()));

@@ -2,7 +2,7 @@
 
 use super::{
     DefinedIn, FieldsWithSource, HttpProbe, Job, JsonError, Probe, Thresholds, TlsVerification, feasibility,
-    invalid_field_error, status_word,
+    invalid_field_error, repeated_members, status_word,
 };
 use crate::go_format::json::Value;
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Nanos, Object};
@@ -111,6 +111,7 @@ impl CheckFields {
         list.field("Header", &mut self.http.header, "Additional headers of this request, each with its values.");
         list.field("Body", &mut self.http.body, "The body of this request.");
         list.field("DisableRedirects", &mut self.http.disable_redirects, "Do not follow redirects.");
+        list.field("ExpectedStatus", &mut self.http.expected_status, "The only status that passes. Default: any 2xx.");
         list.field("TCP", &mut self.tcp, "`host:port` that accepts connections.");
         list.field("TCPUseTLS", &mut self.tcp_uses_tls, "Also make a TLS handshake.");
         list.field("UDP", &mut self.udp, "`host:port` that does not refuse datagrams.");
@@ -159,7 +160,8 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 impl CheckDefinition {
     /// Reads a check from the body of a request.
     pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
-        let fields = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
+        let fields: FieldsWithSource<'_, _> = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
+        repeated_members::refuse(fields.source_object)?;
         CheckDefinition::validate_standalone(fields, DefinedIn::Request)
     }
 
@@ -216,6 +218,9 @@ impl CheckFields {
         if !self.docker_container_id.is_empty() {
             return Err("checks inside of Docker containers are not available; use HTTP, TCP or a script".to_owned());
         }
+        if self.http.expected_status.is_some() && self.http.url.is_empty() {
+            return Err("ExpectedStatus needs an HTTP check".to_owned());
+        }
         let mut probes = self.probes();
         if let [first, second, ..] = probes.as_slice() {
             return Err(format!("{} and {} cannot both be specified", first.kind(), second.kind()));
@@ -248,6 +253,7 @@ impl CheckFields {
             thresholds: self.thresholds,
             deregister_after: self.deregister_after.into(),
             output_bytes_max: if output_bytes == 0 { OUTPUT_BYTES_MAX } else { output_bytes.min(OUTPUT_BYTES_MAX) },
+            is_part_of_service: false,
         })
     }
 
@@ -373,6 +379,15 @@ mod tests {
                 "Invalid check: http and tcp cannot both be specified",
             ),
             (r#"{"Name":"a","CheckID":"b","TTL":"5s"}"#, "Request decode failed: json: unknown field \"CheckID\""),
+            (
+                r#"{"Name":"a","TTL":"5s","ttl":"1h"}"#,
+                "`ttl` is given twice; remove one, or use a list such as `checks`",
+            ),
+            (r#"{"Name":"a","TTL":"5s","ExpectedStatus":401}"#, "Invalid check: ExpectedStatus needs an HTTP check"),
+            (
+                r#"{"Name":"a","HTTP":"http://h","ExpectedStatus":20,"Interval":"5s"}"#,
+                "Invalid check: ExpectedStatus is 20, but a response has a status from 200 to 599; this check could never pass",
+            ),
             (r#"{"Name":"a","TTL":"5"}"#, "Request decode failed: time: missing unit in duration \"5\""),
             (
                 r#"{"Name":1,"TTL":"5s"}"#,

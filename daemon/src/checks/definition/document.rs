@@ -3,7 +3,9 @@
 
 use super::check::StandaloneCheck;
 use super::service::ServiceFields;
-use super::{CheckDefinition, DefinedIn, FieldsWithSource, JsonError, ServiceDefinition};
+use super::{
+    CheckDefinition, DefinedIn, FieldsWithSource, JsonError, ServiceDefinition, invalid_field_error, repeated_members,
+};
 use crate::go_format::object::{self, FieldVisitor, NameMatching, Object};
 use konsul_api::hcl;
 use std::collections::BTreeMap;
@@ -11,15 +13,27 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// Everything that one file defines.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct DefinitionFile {
     /// Services with their checks.
-    pub(crate) services: Vec<ServiceDefinition>,
+    pub(crate) services: Vec<InFile<ServiceDefinition>>,
     /// Checks of the host, or of services that are defined elsewhere.
-    pub(crate) checks: Vec<CheckDefinition>,
+    pub(crate) checks: Vec<InFile<CheckDefinition>>,
+    /// A member such as `service` that the file has twice. Only the definitions in the last one are read.
+    pub(crate) repeated_member: Option<DefinitionFileError>,
 }
 
-/// A file that cannot be parsed.
+/// A service or a check in a file.
+#[derive(Debug)]
+pub(crate) struct InFile<T> {
+    pub(crate) definition: T,
+    /// The line of a service's `id`, or of a check's `service_id`. Without that field, the first line of the definition.
+    pub(crate) line: usize,
+    /// The reason why it would not work as written. Such a mistake does not affect the other definitions of the file.
+    pub(crate) mistake: Option<DefinitionFileError>,
+}
+
+/// A mistake in a file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct DefinitionFileError {
@@ -69,13 +83,29 @@ impl<'j> Object<'j> for FileFields<'j> {
 const SETTINGS_HINT: &str =
     "this file can only define services and checks; settings of the node belong into konsul.toml";
 
-fn parse_json_document(json: &[u8]) -> Result<DefinitionFile, JsonError> {
-    let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::DefinitionInFile)?;
-    let services =
-        file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, DefinedIn::File));
-    let checks =
-        file.checks.into_iter().flatten().map(|check| CheckDefinition::validate_standalone(check, DefinedIn::File));
-    Ok(DefinitionFile { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
+/// `locate` converts an error into a mistake with its line.
+fn parse_json_document(
+    json: &[u8],
+    locate: impl Fn(JsonError) -> DefinitionFileError,
+) -> Result<DefinitionFile, JsonError> {
+    let FieldsWithSource { fields, source_object }: FieldsWithSource<'_, FileFields<'_>> =
+        object::parse_with_matching(json, NameMatching::DefinitionInFile)?;
+    let line_of_field = |source, name| locate(invalid_field_error(source, name, "")).line;
+    let repeated_member = repeated_members::refuse_at_top(source_object).err().map(&locate);
+    let mut file = DefinitionFile { repeated_member, ..DefinitionFile::default() };
+    for written in fields.services.into_iter().flatten() {
+        let source = written.source_object;
+        let definition = ServiceDefinition::validated(written, DefinedIn::File)?;
+        let mistake = definition.require_usable(source, DefinedIn::File).err().map(&locate);
+        file.services.push(InFile { definition, line: line_of_field(source, "ID"), mistake });
+    }
+    for written in fields.checks.into_iter().flatten() {
+        let source = written.source_object;
+        let definition = CheckDefinition::validate_standalone(written, DefinedIn::File)?;
+        let mistake = repeated_members::refuse(source).err().map(&locate);
+        file.checks.push(InFile { definition, line: line_of_field(source, "ServiceID"), mistake });
+    }
+    Ok(file)
 }
 
 /// Returns the message for a mistake in a file.
@@ -96,19 +126,18 @@ struct ConvertedJson {
 impl ConvertedJson {
     /// `text`: the file from which the JSON was converted, for the line of a mistake.
     fn parse_definitions(&self, text: &str) -> Result<DefinitionFile, DefinitionFileError> {
-        parse_json_document(&self.json).map_err(|error| {
-            let line = self.source_line_at(text, error.offset(&self.json));
-            DefinitionFileError { line, why: error_message(&error) }
-        })
+        let line_ends: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
+        let locate = |error: JsonError| {
+            let offset = self.source_offset_at(error.offset(&self.json));
+            DefinitionFileError { line: 1 + line_ends.partition_point(|end| *end < offset), why: error_message(&error) }
+        };
+        parse_json_document(&self.json, locate).map_err(locate)
     }
 
-    /// Returns the line of the file from which this part of the JSON comes.
-    fn source_line_at(&self, text: &str, at: usize) -> usize {
+    /// Returns the offset in the file from which this part of the JSON comes.
+    fn source_offset_at(&self, at: usize) -> usize {
         let values_before = self.json_to_source_offsets.partition_point(|(json_offset, _)| *json_offset <= at);
-        match self.json_to_source_offsets[..values_before].last() {
-            Some((_, source_offset)) => line_of(text, *source_offset),
-            None => 1,
-        }
+        self.json_to_source_offsets[..values_before].last().map_or(0, |(_, source_offset)| *source_offset)
     }
 
     fn record_offset(&mut self, source_offset: usize) {
@@ -124,16 +153,26 @@ impl ConvertedJson {
         &mut self,
         brackets: [u8; 2],
         items: impl IntoIterator<Item = T>,
-        mut write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DefinitionFileError>,
+        write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DefinitionFileError>,
     ) -> Result<(), DefinitionFileError> {
         self.json.push(brackets[0]);
+        self.write_separated(items, write)?;
+        self.json.push(brackets[1]);
+        Ok(())
+    }
+
+    /// Writes items with commas between them.
+    fn write_separated<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T>,
+        mut write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DefinitionFileError>,
+    ) -> Result<(), DefinitionFileError> {
         for (at, item) in items.into_iter().enumerate() {
             if at > 0 {
                 self.json.push(b',');
             }
             write(self, item)?;
         }
-        self.json.push(brackets[1]);
         Ok(())
     }
 
@@ -204,7 +243,7 @@ fn from_hcl(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
     Ok(converted)
 }
 
-/// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
+/// Writes an object. Blocks and lists with the same name are joined into one list. Other values keep their repeated name.
 fn convert_hcl_object(
     converted: &mut ConvertedJson,
     fields: &[(String, hcl::Value)],
@@ -214,16 +253,18 @@ fn convert_hcl_object(
         values_by_name.entry(name).or_default().push(value);
     }
     converted.write_bracketed(*b"{}", values_by_name, |converted, (name, values)| {
-        converted.name(name);
         // `None` if any of the values is neither a block nor a list.
         let lists: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
         if let Some(lists) = lists
             && lists.len() > 1
         {
+            converted.name(name);
             return converted.write_bracketed(*b"[]", lists.into_iter().flatten(), convert_hcl_value);
         }
-        let last = values.last().expect("a name is listed together with its first value");
-        convert_hcl_value(converted, last)
+        converted.write_separated(values, |converted, value| {
+            converted.name(name);
+            convert_hcl_value(converted, value)
+        })
     })
 }
 
@@ -268,9 +309,36 @@ mod tests {
     const SAMPLE_HCL: &str = "service {\n  name = \"web\"\n  port = 80\n  tags = [\"a\"]\n  check {\n    http = \"http://127.0.0.1/\"\n    \
                        interval = \"10s\"\n  }\n}\n# The disk.\ncheck {\n  id = \"disk\"\n  name = \"disk\"\n  ttl = \"1m\"\n}\n";
 
-    fn parse(extension: &str, text: &str) -> Result<DefinitionFile, String> {
-        let parsed = DefinitionFile::parse(extension, text).expect("a known format");
+    #[derive(Debug, Default, PartialEq, Eq)]
+    struct Parsed {
+        services: Vec<ServiceDefinition>,
+        checks: Vec<CheckDefinition>,
+    }
+
+    /// Returns the definitions, or the first mistake.
+    fn parse(extension: &str, text: &str) -> Result<Parsed, String> {
+        fn usable<T>(all: Vec<InFile<T>>) -> Result<Vec<T>, DefinitionFileError> {
+            all.into_iter().map(|one| one.mistake.map_or(Ok(one.definition), Err)).collect()
+        }
+        let parsed = DefinitionFile::parse(extension, text).expect("a known format").and_then(|file| {
+            file.repeated_member.map_or(Ok(()), Err)?;
+            Ok(Parsed { services: usable(file.services)?, checks: usable(file.checks)? })
+        });
         parsed.map_err(|error| format!("{}: {error}", error.line))
+    }
+
+    #[test]
+    fn a_repeated_member_is_refused_with_its_line_in_every_place() {
+        for (extension, text, name) in [
+            ("json", "{\"service\": {\"name\": \"a\"},\n\"service\": {\"name\": \"b\"}}", "service"),
+            ("hcl", "service { name = \"a\" port = 1\nport = 2 }", "port"),
+            ("hcl", "service { name = \"a\" meta { b = \"1\" B = \"1\"\nb = \"2\" } }", "b"),
+            ("hcl", "service { name = \"a\" checks = [{ ttl = \"1s\"\nttl = \"2s\" }] }", "ttl"),
+            ("hcl", "check { name = \"a\" ttl = \"1s\" ServiceID = \"b\"\nservice_id = \"c\" }", "service_id"),
+        ] {
+            let error = parse(extension, text).unwrap_err();
+            assert!(error.starts_with(&format!("2: `{name}` is given twice")), "{text}: {error}");
+        }
     }
 
     #[test]
@@ -304,7 +372,7 @@ mod tests {
             "service { name = \"a\" port = 81 tags = [\"t\"] }",
             "service { name = \"a\", port = 81, tags = [\"t\",], }",
             "\"service\" { \"name\" = \"a\" \"port\" = 0x51 \"tags\" = [\"t\"] }",
-            "service = { name = \"b\" name = \"a\" port = 81.0 tags = [\"t\"] }",
+            "service = { name = \"a\" port = 81.0 tags = [\"t\"] }",
             " {\"service\": {\"name\": \"a\", \"port\": 81, \"tags\": [\"t\"]}}",
         ] {
             assert_eq!(service("hcl", same), plain, "{same}");
@@ -319,7 +387,7 @@ mod tests {
         assert_eq!(pairs, [(1, 1), (7, 1), (1, 7), (7, 0)]);
         for (extension, empty) in [("json", ""), ("json", "null"), ("toml", "\n"), ("hcl", ""), ("hcl", "# nothing\n")]
         {
-            assert_eq!(parse(extension, empty), Ok(DefinitionFile::default()), "{extension}: {empty:?}");
+            assert_eq!(parse(extension, empty), Ok(Parsed::default()), "{extension}: {empty:?}");
         }
     }
 

@@ -25,6 +25,9 @@ fn why_http_cannot_pass(probe: &HttpProbe) -> Option<String> {
     if Method::from_bytes(probe.method.as_bytes()).is_err() {
         return Some(format!("{:?} is not an HTTP method", probe.method));
     }
+    if let Some(status) = probe.expected_status.filter(|status| !(200..600).contains(status)) {
+        return Some(format!("ExpectedStatus is {status}, but a response has a status from 200 to 599"));
+    }
     for (name, values) in &probe.header {
         let is_valid = HeaderName::from_bytes(name.as_bytes()).is_ok()
             && values.iter().all(|value| HeaderValue::from_bytes(value.trim().as_bytes()).is_ok());

@@ -26,6 +26,9 @@ pub struct Job {
     pub deregister_after: Duration,
     /// How many bytes of the output are kept.
     pub output_bytes_max: usize,
+    /// Whether a client has sent the check inside the definition of its service, whose next definition then replaces it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_part_of_service: bool,
 }
 
 /// A type of probe, with its parameters.
@@ -97,6 +100,9 @@ pub struct HttpProbe {
     pub tls_server_name: String,
     /// Whether a redirect is the result, instead of being followed.
     pub disable_redirects: bool,
+    /// The only status code that passes; `None`: any 2xx.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_status: Option<u16>,
 }
 
 /// How many consecutive results change the status.
@@ -166,7 +172,7 @@ impl Probe {
             Probe::Ttl(ttl) => json!({ "TTL": go::format_like_go(*ttl) }),
             Probe::Http(http) => json!({ "HTTP": http.url, "Method": http.method, "Header": http.header,
                 "Body": http.body, "TLSSkipVerify": http.tls_skip_verify, "TLSServerName": http.tls_server_name,
-                "DisableRedirects": http.disable_redirects }),
+                "DisableRedirects": http.disable_redirects, "ExpectedStatus": http.expected_status }),
             Probe::Tcp { address, tls } => with_tls(json!({ "TCP": address }), "TCPUseTLS", tls),
             Probe::H2Ping { address, tls } => with_tls(json!({ "H2PING": address }), "H2PingUseTLS", tls),
             Probe::Udp { address } => json!({ "UDP": address }),
@@ -230,6 +236,7 @@ mod tests {
             thresholds: Thresholds { failures_before_critical: 3, ..Thresholds::default() },
             deregister_after: Duration::ZERO,
             output_bytes_max: 4096,
+            is_part_of_service: false,
         };
         let text = job.encode();
         assert!(text.contains(r#""interval":"1m30s""#) && !text.contains("tls_server_name"), "{text}");

@@ -4,12 +4,13 @@ mod check;
 mod document;
 mod feasibility;
 mod job;
+mod repeated_members;
 mod service;
 pub(crate) mod status_word;
 
 pub use crate::go_format::object::JsonError;
 pub use check::CheckDefinition;
-pub(crate) use document::DefinitionFile;
+pub(super) use document::{DefinitionFile, DefinitionFileError, InFile};
 pub use job::{HttpProbe, Job, Probe, Thresholds, TlsVerification};
 pub use service::{ServiceDefinition, TaggedAddress, Weights};
 

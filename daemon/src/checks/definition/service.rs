@@ -1,12 +1,14 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, DefinedIn, FieldsWithSource, JsonError, invalid_field_error, object_fields};
+use super::{
+    CheckDefinition, DefinedIn, FieldsWithSource, JsonError, invalid_field_error, object_fields, repeated_members,
+};
 use crate::go_format::json::Value;
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Object};
-use konsul_api::catalog::Locality;
+use konsul_api::catalog::{Locality, require_servable_address};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 /// A service, as a client or a file defines it.
@@ -157,8 +159,34 @@ const META_VALUE_CHARS_MAX: usize = 512;
 impl ServiceDefinition {
     /// Reads a service from the body of a request.
     pub fn parse(text: &[u8]) -> Result<ServiceDefinition, JsonError> {
-        let fields = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
-        ServiceDefinition::validated(fields, DefinedIn::Request)
+        let fields: FieldsWithSource<'_, _> = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
+        let source_object = fields.source_object;
+        let service = ServiceDefinition::validated(fields, DefinedIn::Request)?;
+        service.require_usable(source_object, DefinedIn::Request)?;
+        Ok(service)
+    }
+
+    /// Refuses a valid service that would not work as it is written in `source_object`.
+    pub(super) fn require_usable(&self, source_object: Value<'_>, defined_in: DefinedIn) -> Result<(), JsonError> {
+        repeated_members::refuse(source_object)?;
+        let tagged = self.tagged_addresses.values().map(|tagged| ("TaggedAddresses", &tagged.address));
+        for (field, address) in std::iter::once(("Address", &self.address)).chain(tagged) {
+            // Some frameworks register a URL, and find it through the HTTP API.
+            let is_url_of_client = defined_in == DefinedIn::Request && address.contains("://");
+            if !address.is_empty() && !is_url_of_client {
+                require_servable_address(address).map_err(|why| {
+                    invalid_field_error(source_object, field, format!("Invalid service address: {why}"))
+                })?;
+            }
+        }
+        let mut ids = HashSet::new();
+        match self.checks.iter().find(|check| !ids.insert(check.id.to_ascii_lowercase())) {
+            Some(check) => {
+                let why = format!("two checks have the id {:?}; change one of them", check.id);
+                Err(invalid_field_error(source_object, "Checks", why))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns the JSON schema of this body.
@@ -183,7 +211,11 @@ impl ServiceDefinition {
         if service.name.is_empty() {
             return Err(invalid_field_error(source_object, "Name", "Missing service name"));
         }
-        if is_unspecified(&service.address) {
+        service.address = bare_address(&service.address).to_owned();
+        for tagged in service.tagged_addresses.values_mut() {
+            tagged.address = bare_address(&tagged.address).to_owned();
+        }
+        if service.address.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
             return Err(invalid_field_error(source_object, "Address", "Invalid service address"));
         }
         if service.id.is_empty() {
@@ -246,10 +278,11 @@ impl ServiceDefinition {
     }
 }
 
-/// Returns whether this is the unspecified address, which clients cannot connect to.
-fn is_unspecified(address: &str) -> bool {
-    let bare = address.trim_start_matches('[').trim_end_matches(']');
-    bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+/// Returns an address without the spaces that scripts leave around it, and without the brackets of an IPv6 address.
+fn bare_address(address: &str) -> &str {
+    let address = address.trim();
+    let enclosed = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    enclosed.filter(|enclosed| enclosed.parse::<IpAddr>().is_ok()).unwrap_or(address)
 }
 
 impl WeightFields {
@@ -330,12 +363,33 @@ mod tests {
     }
 
     #[test]
+    fn spaces_and_brackets_around_an_address_are_removed() {
+        for (given, stored) in
+            [("10.0.0.7 \\n", "10.0.0.7"), ("[fd00::7]", "fd00::7"), ("http://db:80", "http://db:80")]
+        {
+            assert_eq!(parse(&format!(r#"{{"Name":"a","Address":"{given}"}}"#)).unwrap().address, stored);
+        }
+    }
+
+    #[test]
     fn an_invalid_service_is_refused_with_the_text_of_consul() {
         let table = [
             ("{", "Request decode failed: unexpected EOF"),
             (r#"{"Port":80}"#, "Missing service name"),
             (r#"{"Name":"z","Address":"0.0.0.0"}"#, "Invalid service address"),
             (r#"{"Name":"z","Address":"[::]"}"#, "Invalid service address"),
+            (
+                r#"{"Name":"z","Address":"10.0.0.7:80"}"#,
+                "Invalid service address: \"10.0.0.7:80\" is neither an IP address nor a host name; give one of these, without a port",
+            ),
+            (
+                r#"{"Name":"z","Checks":[{"CheckID":"c","TTL":"5s"},{"CheckID":"C","TTL":"1h"}]}"#,
+                "two checks have the id \"C\"; change one of them",
+            ),
+            (
+                r#"{"Name":"z","Check":{"TTL":"5s"},"Check":{"TTL":"1h"}}"#,
+                "`Check` is given twice; remove one, or use a list such as `checks`",
+            ),
             (r#"{"Name":"z","Weights":{"Passing":-1,"Warning":1}}"#, "Invalid Weights: Passing must be greater than 0"),
             (r#"{"Name":"z","Check":{"Interval":"5s"}}"#, "Invalid check: TTL must be > 0 for TTL checks"),
             (
@@ -362,6 +416,7 @@ mod tests {
         for part in [
             r#""Check":{"TLSSkipVerify":false,"GRPCUseTLS":false}"#,
             r#""Connect":{"SidecarService":{"Weights":{"Passing":1,"Warning":1},"Check":{},"Checks":null}}"#,
+            r#""name":"a","Tags":null,"tags":null"#,
             r#""Datacenter":"dc1","Locality":null"#,
             r#""Locality":[],"SocketPath":0"#,
             r#""Locality":"","SocketPath":false"#,

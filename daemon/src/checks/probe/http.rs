@@ -1,4 +1,5 @@
-//! HTTP and HTTPS checks: 2xx passes, 429 warns, every other status is critical. Each probe opens a new connection.
+//! HTTP and HTTPS checks: 2xx passes, or else the expected status. 429 warns, and every other status is critical. Each probe opens a
+//! new connection.
 
 use super::connect::Dialer;
 use super::output::OutputTail;
@@ -64,10 +65,12 @@ struct ProbeResponse {
     status: StatusCode,
     location: Option<String>,
     output: OutputTail,
+    /// Whether the body has arrived.
+    is_complete: bool,
 }
 
-/// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
-/// the received part.
+/// Requests the URL and follows redirects. A response whose body does not arrive within `timeout` is critical, because many servers send
+/// their status before they do the work.
 pub(super) async fn run(
     probe: &HttpProbe,
     dialer: &Dialer<'_>,
@@ -82,17 +85,25 @@ pub(super) async fn run(
             critical_or_exhausted(&source, format!("connect to {host}: {source}"))
         }
         Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
-        Ok(Ok(ProbeResponse { status, output, .. })) => {
-            let check_status = if status.is_success() {
+        Ok(Ok(ProbeResponse { status, output, is_complete, .. })) => {
+            let is_expected = probe.expected_status.map_or(status.is_success(), |expected| status == expected);
+            let check_status = if !is_complete {
+                CheckStatus::Critical
+            } else if is_expected {
                 CheckStatus::Passing
             } else if status == StatusCode::TOO_MANY_REQUESTS {
                 CheckStatus::Warning
             } else {
                 CheckStatus::Critical
             };
-            let output =
+            let mut text =
                 format!("HTTP {} {}: {status} Output: {}", probe.method, mask_password(&probe.url), output.text());
-            Ok(CheckResult { status: check_status, output })
+            if !is_complete {
+                text.push_str("\nthe body of the response has not arrived completely");
+            } else if !is_expected && let Some(expected) = probe.expected_status {
+                text.push_str(&format!("\nthe status is {} instead of {expected}", status.as_u16()));
+            }
+            Ok(CheckResult { status: check_status, output: text })
         }
     }
 }
@@ -109,7 +120,8 @@ async fn follow_redirects(
     let mut request = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
         let response = request.send(probe, dialer, limits).await?;
-        if probe.disable_redirects || !is_redirect(response.status) {
+        let is_expected = probe.expected_status == Some(response.status.as_u16());
+        if probe.disable_redirects || is_expected || !is_redirect(response.status) {
             return Ok(response);
         }
         let Some(location) = &response.location else { return Ok(response) };
@@ -220,18 +232,29 @@ impl ProbeRequest {
     }
 }
 
-/// Reads the body until its end or the time limit.
+/// Reads the body until its end or the time limit. A response without a length or chunks announces no end, and simple responders do not
+/// close their connections properly. So its body counts as missing only if the time is over without any of it.
 async fn read_response(reply: Response<Incoming>, limits: BodyLimits) -> ProbeResponse {
     let status = reply.status();
     let location = reply.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let announces_end = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| reply.headers().contains_key(name));
     let mut body = reply.into_body();
     let mut output = OutputTail::new(limits.output_bytes_max);
-    while let Ok(Some(Ok(frame))) = timeout_at(limits.deadline, body.frame()).await {
-        if let Some(data) = frame.data_ref() {
-            output.push(data);
+    let mut has_data = false;
+    let is_complete = loop {
+        match timeout_at(limits.deadline, body.frame()).await {
+            Ok(Some(Ok(frame))) => {
+                if let Some(data) = frame.data_ref() {
+                    output.push(data);
+                    has_data = true;
+                }
+            }
+            Ok(None) => break true,
+            Ok(Some(Err(_connection_broken))) => break !announces_end,
+            Err(_elapsed) => break !announces_end && has_data,
         }
-    }
-    ProbeResponse { status, location, output }
+    };
+    ProbeResponse { status, location, output, is_complete }
 }
 
 /// Returns the `Authorization` header for the credentials in a URL, if it has any.

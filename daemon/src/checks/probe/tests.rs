@@ -19,6 +19,7 @@ fn job(probe: Probe) -> Job {
         thresholds: Thresholds::default(),
         deregister_after: Duration::ZERO,
         output_bytes_max: 4096,
+        is_part_of_service: false,
     }
 }
 
@@ -40,6 +41,7 @@ fn http(url: String) -> HttpProbe {
         tls_skip_verify: false,
         tls_server_name: String::new(),
         disable_redirects: false,
+        expected_status: None,
     }
 }
 
@@ -65,6 +67,45 @@ async fn an_http_check_passes_on_status_200_despite_malformed_headers_and_an_end
         let job = job(Probe::Http(Box::new(http(format!("http://{address}{path}")))));
         let (status, output) = probe_result(Job { timeout: Duration::from_millis(500), ..job }).await;
         assert!(status == CheckStatus::Passing && output.contains(sent), "{path}: {status:?} {output}");
+    }
+}
+
+#[tokio::test]
+async fn an_http_check_is_critical_if_the_body_of_its_response_does_not_arrive() {
+    for (rest, stays_open) in [
+        ("Content-Length: 10\r\n\r\n", true),
+        ("Content-Length: 10\r\n\r\nhalf", false),
+        ("Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n", true),
+        ("\r\n", true),
+    ] {
+        let address = serve(move |mut stream| async move {
+            assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+            stream.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await.unwrap();
+            if stays_open {
+                drop(stream.read(&mut [0]).await);
+            }
+        })
+        .await;
+        let job = job(Probe::Http(Box::new(http(format!("http://{address}/")))));
+        let (status, output) = probe_result(Job { timeout: Duration::from_millis(500), ..job }).await;
+        assert_eq!(status, CheckStatus::Critical, "{rest:?}: {output}");
+    }
+}
+
+#[tokio::test]
+async fn with_an_expected_status_no_other_one_passes() {
+    let address = serve(serve_request).await;
+    for (path, expected, status) in [
+        ("/secret", 401, CheckStatus::Passing),
+        ("/moved", 302, CheckStatus::Passing),
+        ("/moved", 200, CheckStatus::Passing),
+        ("/busy", 429, CheckStatus::Passing),
+        ("/busy", 401, CheckStatus::Warning),
+        ("/ok", 204, CheckStatus::Critical),
+    ] {
+        let probe = HttpProbe { expected_status: Some(expected), ..http(format!("http://{address}{path}")) };
+        let (found, output) = probe_result(job(Probe::Http(Box::new(probe)))).await;
+        assert_eq!(found, status, "{path} {expected}: {output}");
     }
 }
 

@@ -2,6 +2,7 @@
 //! acknowledged. They are made as soon as there is one.
 
 use crate::acl::Caller;
+use crate::checks::ChecksError;
 use crate::clock::Timestamp;
 use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange};
 use crate::http::change::RequestedChange;
@@ -34,6 +35,8 @@ use tokio::time::{sleep, timeout};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A running check learns of a report within this time, which does not include writing it to the catalog.
 const CHECK_UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A host that knows its own rows reads them within this time.
+const OWN_ROWS_TIMEOUT: Duration = Duration::from_millis(100);
 /// For this time after a server has lost its leader, a request waits for the election. Later ones are stored at once.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -130,10 +133,15 @@ async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest
     // The changes are checked before they are queued, because their client cannot be refused later.
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::ServiceOrCheck).collect();
     let is_judged = node.authorize(request, &wanted).await?;
-    changes
-        .iter()
-        .flat_map(RequestedChange::checks)
-        .try_for_each(|check| node.context().host_checks.require_runnable(check))?;
+    change::require_runnable(node.context(), &changes)?;
+    // A waiting deregistration may free an id. A host that does not know its rows yet finds a conflict only when it makes the change.
+    if is_judged
+        && !node.pending_changes().has_deregistration()
+        && let Ok(Err(conflict @ (ChecksError::CheckIdTaken(_) | ChecksError::DefinedByFile(_)))) =
+            timeout(OWN_ROWS_TIMEOUT, change::refuse_conflicts(node.context(), &changes)).await
+    {
+        return Err(conflict.into());
+    }
     if Requester::current().has_given_up() {
         return Err(ApiError::given_up());
     }

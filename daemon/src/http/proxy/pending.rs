@@ -166,18 +166,19 @@ impl RequestedChange {
     }
 
     /// Merges an earlier registration of the same service or check into this one, with the effect of making both in order. A service keeps
-    /// the status of its checks, and keeps omitted checks unless `replaces_checks` is set. A single check keeps its status unless it names
-    /// one.
+    /// the status of its checks, and keeps the earlier checks only if it names none and `replaces_checks` is not set. A single check
+    /// keeps its status unless it names one.
     fn merge_earlier(&mut self, earlier: RequestedChange) {
         match (self, earlier) {
             (
                 RequestedChange::RegisterService { service, replaces_checks },
                 RequestedChange::RegisterService { service: old_service, replaces_checks: has_replaced },
             ) => {
+                let drops_omitted = *replaces_checks || !service.checks.is_empty();
                 for old in old_service.checks {
                     match service.checks.iter_mut().find(|new| check_subject(&new.id) == check_subject(&old.id)) {
                         Some(new) => new.status = old.status,
-                        None if *replaces_checks => {}
+                        None if drops_omitted => {}
                         None => service.checks.push(old),
                     }
                 }
@@ -346,6 +347,12 @@ impl PendingChanges {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.changes.borrow().is_empty()
+    }
+
+    pub(crate) fn has_deregistration(&self) -> bool {
+        self.0.changes.borrow().iter().any(|pending| {
+            matches!(pending.change, RequestedChange::DeregisterService(_) | RequestedChange::DeregisterCheck(_))
+        })
     }
 
     /// Stores the changes of one request.

@@ -378,11 +378,32 @@ def output(d: Difference) -> object:
     return is_unchanged and d.where.endswith((".Output", ".ModifyIndex")) and after(d, "agent/check/(pass|warn|fail|update)/")
 
 
-@known("is registered again", changes_state=True)
+@known("takes the check of another service", changes_state=True)
+def moved_check(d: Difference) -> object:
+    is_refusal = d.where in ("status", "body.Errors#elements", "body.Errors[].What")
+    return is_refusal and re.search("already belongs to|two checks have the id", texts(d)[1])
+
+
+@known("the checks that it no longer names", changes_state=True)
+def replaced_checks(d: Difference) -> object:
+    if not (d.where == "body#elements" and asks(d, "health/node/") and after(d, 'agent/service/register.*"TTL"')):
+        return False
+    service = d.calls[-1].body
+    kept = {check["CheckID"] for check in d.in_konsul}
+    owners = {check["ServiceID"] for check in d.in_consul if check["CheckID"] not in kept}
+    return owners == {service.get("ID") or service["Name"]}
+
+
+@known("any text as an address", changes_state=True)
+def unusable_definition(d: Difference) -> object:
+    return statuses(d) == (200, 400) and re.search("neither an IP address|is given twice", d.in_konsul)
+
+
+@known("TTL check that is registered again", changes_state=True)
 def registered_again(d: Difference) -> object:
     is_old = d.row.get("Type") == "ttl" and d.row["CreateIndex"] != this_step(d)
-    can_move = after(d, "agent/check/register") or after(d, "agent/service/register") and ever(d, '"CheckID"|"ID": "service:')
-    return is_old and can_move and d.where.endswith((".Status", ".Output", ".ModifyIndex"))
+    is_registered = after(d, "agent/check/register") or after(d, "agent/service/register") and ever(d, '"CheckID"|"ID": "service:')
+    return is_old and is_registered and d.where.endswith((".Status", ".Output", ".ModifyIndex"))
 
 
 @known("gets another id", changes_state=True)

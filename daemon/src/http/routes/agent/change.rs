@@ -36,10 +36,38 @@ pub(crate) async fn apply(
 ) -> ApiResult {
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::ServiceOrCheck).collect();
     context.servers.authorize_changes(request, &wanted).await?;
+    // The definitions of a file are written one by one, and a refusal must not leave a part of them behind.
+    if changes.len() > 1 {
+        require_runnable(context, changes)?;
+        refuse_conflicts(context, changes).await?;
+    }
     for change in changes {
         apply_one(context, request, change).await?;
     }
     Ok(empty_ok())
+}
+
+/// Refuses changes with a check that this host may not or cannot run.
+pub(crate) fn require_runnable(context: AgentApiContext<'_>, changes: &[RequestedChange]) -> Result<(), ChecksError> {
+    changes.iter().flat_map(RequestedChange::checks).try_for_each(|check| context.host_checks.require_runnable(check))
+}
+
+/// Refuses registrations that would take or change the row of another owner.
+pub(crate) async fn refuse_conflicts(
+    context: AgentApiContext<'_>,
+    changes: &[RequestedChange],
+) -> Result<(), ChecksError> {
+    for change in changes {
+        let service = match change {
+            RequestedChange::RegisterService { service, .. } => Some(service),
+            RequestedChange::RegisterCheck(_) => None,
+            RequestedChange::DeregisterService(_)
+            | RequestedChange::DeregisterCheck(_)
+            | RequestedChange::Report { .. } => continue,
+        };
+        context.host_checks.refuse_conflicts(service, change.checks()).await?;
+    }
+    Ok(())
 }
 
 async fn apply_one(

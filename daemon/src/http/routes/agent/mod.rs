@@ -75,10 +75,10 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[ID])
         .handler(Handler::QueueableChange),
     local_put_route("/v1/agent/service/maintenance/{id}", "Start or end the maintenance of a service of this host")
-        .params(&[ID, ENABLE_MAINTENANCE, MAINTENANCE_REASON])
+        .params(&[ID, ENABLE_MAINTENANCE, MAINTENANCE_REASON, MAINTENANCE_DURATION])
         .handler(Handler::AgentApi(|context, request, _| Box::pin(service::service_maintenance(context, request)))),
     local_put_route("/v1/agent/maintenance", "Start or end the maintenance of this host")
-        .params(&[ENABLE_MAINTENANCE, MAINTENANCE_REASON])
+        .params(&[ENABLE_MAINTENANCE, MAINTENANCE_REASON, MAINTENANCE_DURATION])
         .handler(Handler::AgentApi(|context, request, _| Box::pin(service::node_maintenance(context, request)))),
     local_put_route("/v1/agent/check/register", "Register a check of this host, or of a service on it")
         .body(RequestBody::Json { schema: CheckDefinition::schema, is_required: true })
@@ -138,10 +138,12 @@ const METRICS_FORMAT: Param =
     Param::new("format", "`prometheus`: as text for Prometheus. Its header `Accept` has the same effect.");
 const MEMBERS_WAN: Param = Param::flag("wan", "Return only the servers, with the datacenter in their names.");
 const REPLACE_CHECKS: Param =
-    Param::flag("replace-existing-checks", "Remove the checks that the body does not contain.");
+    Param::flag("replace-existing-checks", "Also remove the checks that were registered on their own.");
 const FILE_FORMAT: Param = Param::new("format", "The body is a file with definitions: `json`, `toml` or `hcl`.");
 const ENABLE_MAINTENANCE: Param = Param::boolean("enable", "`true` begins the maintenance, `false` ends it.");
 const MAINTENANCE_REASON: Param = Param::new("reason", "Shown in the notes of the check.");
+const MAINTENANCE_DURATION: Param =
+    Param::new("for", "End the maintenance after this time, such as `1h`. The response then has the end as `until`.");
 const CHECK_NOTE: Param = Param::new("note", "The output of the check.");
 const PRUNE: Param = Param::flag("prune", "Accepted without effect, because removed nodes are not listed.");
 const UNSUPPORTED_WAN: Param = Param::flag("wan", "Refused, because Konsul has no pool of several datacenters.");
@@ -214,6 +216,7 @@ impl From<ChecksError> for ApiError {
             ChecksError::DecodeRows(error) => error.into(),
             ChecksError::HostNotRegistered => ApiError::timed_out(error.to_string()),
             ChecksError::NoCheck { .. } => ApiError::not_found(error.to_string()),
+            ChecksError::CheckIdTaken(_) | ChecksError::DefinedByFile(_) => ApiError::conflict(error.to_string()),
             ChecksError::NoService { .. }
             | ChecksError::ReservedId { .. }
             | ChecksError::NotTtlCheck { .. }

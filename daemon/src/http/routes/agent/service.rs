@@ -1,21 +1,24 @@
 //! Services and checks of this host: listing and maintenance.
 
-use super::{enable_param, encode_json, respond_keyed_by_id};
+use super::{MAINTENANCE_DURATION, enable_param, encode_json, respond_keyed_by_id};
 use crate::acl::{AclGuard, Visibility};
-use crate::checks::{AgentManagedRows, ChecksError};
+use crate::checks::{AgentManagedRows, ChecksError, Maintenance};
 use crate::http::agent_api::{AgentApiContext, HostChange};
 use crate::http::change::RequestedChange;
 use crate::http::context::ApiRequest;
 use crate::http::filter::{CHECK_FIELDS, SERVICE_FIELDS};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, empty_ok, name};
+use crate::http::protocol::query::parse_nanos;
 use crate::http::read::blocking::with_jitter;
 use crate::http::routes::catalog::json::{self, UnsetTagsFormat};
 use konsul_api::agent::AgentService;
-use konsul_api::catalog::{Locality, ServiceAddress, Weights};
+use konsul_api::catalog::{Locality, MaintenanceEnd, ServiceAddress, Weights};
 use konsul_api::text::hex;
+use konsul_api::time::rfc3339;
 use konsul_state::{Check, Level, Resource, Row, Service};
 use sha2::{Digest, Sha256};
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Converts a service to the form in which Consul's agent returns it.
@@ -126,19 +129,37 @@ pub(super) async fn service_maintenance(context: AgentApiContext<'_>, request: &
     // This needs the same permission as to remove the service.
     let removal = RequestedChange::DeregisterService(id.clone());
     context.servers.authorize_changes(request, &[HostChange::ServiceOrCheck(&removal)]).await?;
+    change_maintenance(context, request, &id).await
+}
+
+pub(super) async fn node_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    enable_param(request)?;
+    context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
+    change_maintenance(context, request, "").await
+}
+
+/// An empty `service_id` stands for the host.
+async fn change_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>, service_id: &str) -> ApiResult {
     let reason = request.query.text("reason");
-    let reason_if_enabled = if enable_param(request)? { Some(reason.as_str()) } else { None };
-    match context.host_checks.set_service_maintenance(&id, reason_if_enabled).await {
-        Ok(_) => Ok(empty_ok()),
+    let wanted = match (enable_param(request)?, maintenance_duration(request)?) {
+        (true, duration) => Some(Maintenance::starting_now(&reason, duration)),
+        (false, None) => None,
+        (false, Some(_)) => return Err(ApiError::bad_request("`for` needs enable=true")),
+    };
+    match context.host_checks.set_maintenance(service_id, wanted).await {
+        Ok(()) => Ok(match wanted.and_then(|maintenance| maintenance.end_ms) {
+            Some(end_ms) => request.respond_json(&MaintenanceEnd { until: rfc3339(end_ms) }),
+            None => empty_ok(),
+        }),
         Err(ChecksError::NoService { id }) => Err(ApiError::not_found(format!("No service registered with ID {id:?}"))),
         Err(error) => Err(error.into()),
     }
 }
 
-pub(super) async fn node_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let enable = enable_param(request)?;
-    let reason = request.query.text("reason");
-    context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
-    context.host_checks.set_node_maintenance(enable.then_some(&reason)).await?;
-    Ok(empty_ok())
+fn maintenance_duration(request: &ApiRequest<'_>) -> Result<Option<Duration>, ApiError> {
+    let Some(text) = request.query.first(MAINTENANCE_DURATION.name) else { return Ok(None) };
+    match parse_nanos(text).and_then(|nanos| u64::try_from(nanos).ok()) {
+        Some(nanos @ 1..) => Ok(Some(Duration::from_nanos(nanos))),
+        Some(0) | None => Err(ApiError::bad_request("`for` takes a positive duration, such as 1h")),
+    }
 }

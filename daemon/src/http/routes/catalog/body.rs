@@ -4,8 +4,10 @@ use crate::checks::{TaggedAddress, locality_row};
 use crate::go_format::duration;
 use crate::go_format::json::Value;
 use crate::go_format::object::{FieldContext, FieldVisitor, JsonError, JsonType, Nanos, Object, parse_nanos_or_empty};
+use crate::http::protocol::error::ApiError;
+use crate::raft::ProposeError;
 use konsul_api::catalog::Locality;
-use konsul_state::{Check, CheckStatus, Node, Service, StringPairs};
+use konsul_state::{Check, CheckStatus, Node, NotApplied, Service, StringPairs, VERSION_OF_SAFE_DEFAULTS};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value as Schema, json};
@@ -112,7 +114,7 @@ impl NodeBody {
         Node {
             name: &self.name,
             id: &self.id,
-            address: &self.address,
+            address: self.address.trim(),
             tagged_addresses: self.tagged_addresses.as_ref().map(borrow_pairs),
             locality: locality_row(&self.locality),
             meta: self.meta.as_ref().map(borrow_pairs),
@@ -198,7 +200,7 @@ impl ServiceBody {
             id: if self.id.is_empty() { &self.name } else { &self.id },
             name: &self.name,
             tags: self.tags.as_ref().map(|tags| tags.iter().map(String::as_str).collect()),
-            address: &self.address,
+            address: self.address.trim(),
             port: self.port,
             tagged_addresses: self
                 .tagged_addresses
@@ -216,7 +218,7 @@ impl ServiceBody {
 
     /// Returns whether the address is a wildcard address. Clients could not connect to it.
     pub(crate) fn has_wildcard_address(&self) -> bool {
-        matches!(self.address.as_str(), "0.0.0.0" | "::" | "[::]")
+        matches!(self.address.trim(), "0.0.0.0" | "::" | "[::]")
     }
 }
 
@@ -244,19 +246,35 @@ impl Object<'_> for CheckBody {
 }
 
 impl CheckBody {
+    fn definition_members(&self) -> NameMap<IgnoredAny> {
+        // An empty definition is not JSON.
+        serde_json::from_str(&self.definition).unwrap_or_default()
+    }
+
     /// Takes the type from the definition, unless the client has named one.
     pub(super) fn infer_kind(&mut self) {
         if !self.kind.is_empty() {
             return;
         }
-        // An empty definition is not JSON.
-        let members: NameMap<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
+        let members = self.definition_members();
         for (kind, required_fields) in FIELDS_BY_CHECK_TYPE {
             if required_fields.iter().all(|name| members.contains_key(*name)) {
                 kind.clone_into(&mut self.kind);
                 return;
             }
         }
+    }
+
+    /// Refuses a definition that a leader of this cluster version may not understand. That leader would report the check as critical.
+    pub(crate) fn require_supported(&self, cluster_version: u32) -> Result<(), ApiError> {
+        if cluster_version >= VERSION_OF_SAFE_DEFAULTS || !self.definition_members().contains_key(EXPECTED_STATUS_FIELD)
+        {
+            return Ok(());
+        }
+        Err(ApiError::conflict_if_refused(ProposeError::NotApplied(NotApplied::VersionTooOld {
+            current: cluster_version,
+            needed: VERSION_OF_SAFE_DEFAULTS,
+        })))
     }
 
     /// Converts to a row. The id defaults to the name.
@@ -322,8 +340,10 @@ impl Object<'_> for DefinitionJson {
 /// Passes a field of a check definition to the list, and writes its value as JSON.
 type FieldParser = fn(&mut FieldVisitor<'_>, &'static str, &mut String);
 
-/// The fields of a check definition, in Consul's order. Consul lacks the thresholds.
-const DEFINITION_FIELDS: [(&str, FieldParser); 28] = [
+const EXPECTED_STATUS_FIELD: &str = "ExpectedStatus";
+
+/// The fields of a check definition, in Consul's order. Consul lacks the thresholds and the expected status.
+const DEFINITION_FIELDS: [(&str, FieldParser); 29] = [
     ("Interval", visit_duration_field),
     ("OutputMaxSize", visit_plain_field::<u64>),
     ("Timeout", visit_duration_field),
@@ -352,6 +372,7 @@ const DEFINITION_FIELDS: [(&str, FieldParser); 28] = [
     ("SuccessBeforePassing", visit_plain_field::<u32>),
     ("FailuresBeforeWarning", visit_plain_field::<u32>),
     ("FailuresBeforeCritical", visit_plain_field::<u32>),
+    (EXPECTED_STATUS_FIELD, visit_plain_field::<u16>),
 ];
 
 fn visit_plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, out: &mut String)
@@ -419,6 +440,14 @@ mod tests {
         let text =
             r#"{"Definition":{"TCP":"a:1","TCPUseTLS":false,"UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}}"#;
         assert_eq!(parsed::<CheckBody>(text).unwrap().to_row().definition, r#"{"TCP":"a:1"}"#);
+    }
+
+    #[test]
+    fn an_expected_status_is_stored_only_when_every_server_understands_it() {
+        let check = parsed::<CheckBody>(r#"{"Definition":{"HTTP":"http://a/","ExpectedStatus":401}}"#).unwrap();
+        let versions = [VERSION_OF_SAFE_DEFAULTS - 1, VERSION_OF_SAFE_DEFAULTS];
+        assert_eq!(versions.map(|version| check.require_supported(version).is_ok()), [false, true]);
+        assert!(CheckBody::default().require_supported(VERSION_OF_SAFE_DEFAULTS - 1).is_ok());
     }
 
     #[test]

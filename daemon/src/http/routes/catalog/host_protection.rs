@@ -1,13 +1,16 @@
 //! Hosts that belong to the cluster: its members and agents. The leader registers their identity, address and health, and clients cannot
-//! change these. Clients manage the services and checks that are registered there.
+//! change these. Clients manage the services and checks that are registered there, except for those in the host's files.
 
 use super::body::NodeBody;
-use crate::checks::is_agent_managed;
+use crate::checks::{DefinedByFile, is_agent_managed, is_check_of_file};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
-use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Node, SERF_HEALTH, TxnOp, View};
+use konsul_state::{
+    CatalogOp, CatalogRow, CatalogVerb, CheckStatus, Deregistration, Node, RegistrationOrigin, SERF_HEALTH, TxnFailure,
+    TxnOp, View,
+};
 
 /// Refuses to remove a host of the cluster from the catalog. The leader would register it again at once, but without the services and checks
 /// that programs have registered on that host.
@@ -39,16 +42,57 @@ pub(crate) async fn refuse_serf_check_change(
     )))
 }
 
-/// Returns whether a host of the cluster runs this check. Only that host removes it without its service.
-pub(super) async fn is_check_run_by_host(
+/// Returns the reason why only its host may remove this service or check; `None`: any client with the permission may. The reason shows that
+/// the row exists, so the caller has to authorize the client first.
+pub(super) fn removal_refusal(
     context: &MemberContext,
-    node: &str,
-    check_id: &str,
-) -> Result<bool, ApiError> {
-    let view = context.view(Consistency::Leader).await?;
-    let check = if check_id.is_empty() { None } else { view.check(node, check_id)? };
-    let is_run = check.is_some_and(|row| is_agent_managed(row.value.origin) && !row.value.agent_run_spec.is_empty());
-    Ok(is_run && find_cluster_host(context, &view, node)?.is_some())
+    view: &View,
+    gone: &Deregistration<'_>,
+) -> Result<Option<String>, ApiError> {
+    let Deregistration { node, service_id, check_id } = *gone;
+    if find_cluster_host(context, view, node)?.is_none() {
+        return Ok(None);
+    }
+    if !service_id.is_empty() {
+        let is_of_file =
+            view.service(node, service_id)?.is_some_and(|row| row.value.origin == RegistrationOrigin::ConfigFile);
+        // A lost host cannot remove its services. If it returns, it registers them again.
+        let is_silent = view.check(node, SERF_HEALTH)?.is_some_and(|row| row.value.status == CheckStatus::Critical);
+        return Ok((is_of_file && !is_silent).then(|| DefinedByFile::service(service_id).to_string()));
+    }
+    // Without its check, a dead service would count as healthy.
+    Ok(match view.check(node, check_id)?.map(|row| row.value) {
+        Some(check) if is_check_of_file(&check) => Some(DefinedByFile::check(check_id).to_string()),
+        Some(check) if is_agent_managed(check.origin) && !check.agent_run_spec.is_empty() => {
+            Some(format!("{node} runs the check {check_id:?}; deregister it on that host, or deregister its service"))
+        }
+        Some(_) | None => None,
+    })
+}
+
+/// Returns a failure for each operation that has a [`removal_refusal`].
+pub(crate) async fn refused_removals(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<Vec<TxnFailure>, ApiError> {
+    let removals: Vec<_> = (0..).zip(ops).filter_map(|(op_index, op)| Some((op_index, removal(op)?))).collect();
+    let mut failures = Vec::new();
+    if !removals.is_empty() {
+        let view = context.view(Consistency::Leader).await?;
+        for (op_index, gone) in removals {
+            failures.extend(removal_refusal(context, &view, &gone)?.map(|why| TxnFailure::other(op_index, why)));
+        }
+    }
+    Ok(failures)
+}
+
+/// Returns the service or the check that this operation deletes.
+fn removal<'o>(op: &TxnOp<'o>) -> Option<Deregistration<'o>> {
+    let TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Delete | CatalogVerb::DeleteCas(_), row }) = op else {
+        return None;
+    };
+    match row {
+        CatalogRow::Service { node, service } => Some(Deregistration { node, service_id: service.id, check_id: "" }),
+        CatalogRow::Check(check) => Some(Deregistration { node: check.node, service_id: "", check_id: check.id }),
+        CatalogRow::Node(_) => None,
+    }
 }
 
 /// Refuses a transaction that removes a host of the cluster, or that changes its check `serfHealth`.

@@ -1,16 +1,16 @@
 //! Keeps the owner and the job of a service or check that a client writes through the catalog. Without them, its host would neither run the
-//! check nor deregister the row.
+//! check nor deregister the row. Refuses a write that would move a check, or change what a file of the host defines.
 //!
 //! The state machine replaces whole rows. So this module copies these fields from the stored row, and turns the write into a transaction that
 //! fails if that row has changed since it was read.
 
-use crate::checks::is_agent_managed;
+use crate::checks::{ChecksError, check_to_write, is_agent_managed, service_to_write};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnFailure, TxnFailureCause, TxnOp,
+    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, Service, StateError, TxnFailure, TxnFailureCause, TxnOp,
     TxnOutcome, View,
 };
 
@@ -21,6 +21,8 @@ pub(crate) struct ReplacedRows(Vec<Option<HostRows>>);
 pub(crate) struct OwnerPreservingTxn<'o> {
     /// The conditions, followed by the operations of the client.
     pub(crate) ops: Vec<TxnOp<'o>>,
+    /// The operations of the client that are refused. If there is one, `ops` must not be proposed.
+    pub(crate) refusals: Vec<TxnFailure>,
     /// The number of conditions. Each writes a stored row unchanged, if it still has its index.
     condition_count: usize,
     /// The positions of the operations that fail if their row was created meanwhile.
@@ -77,14 +79,15 @@ impl ReplacedRows {
         // The conditions come first, because an operation may change the rows of later ones: checks contain the tags of their service.
         let mut conditions = Vec::new();
         let mut create_op_positions = Vec::new();
+        let mut refusals = Vec::new();
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
             let TxnOp::Catalog(op) = op else { continue };
             let Some(host) = host else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
             if let Some(stored) = precondition(host, &op.row)? {
                 let is_deleted_earlier = earlier.any(|earlier| deletes_row(earlier, &stored.row));
-                if !is_deleted_earlier {
-                    keep_owner(&mut op.row, &stored.row);
+                if !is_deleted_earlier && let Err(why) = keep_owner(&mut op.row, &stored.row) {
+                    refusals.push(TxnFailure::other(u32::try_from(at).unwrap_or(u32::MAX), why.to_string()));
                 }
                 conditions.push(TxnOp::Catalog(stored));
                 continue;
@@ -101,6 +104,7 @@ impl ReplacedRows {
             condition_count: conditions.len(),
             ops: [conditions, ops].concat(),
             create_op_positions,
+            refusals,
         })
     }
 }
@@ -150,20 +154,23 @@ fn precondition<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<C
 }
 
 /// If an agent manages the stored row, copies its origin to the wanted row. A check also keeps how the agent runs it.
-fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
+fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) -> Result<(), ChecksError> {
     match (wanted, stored) {
         (CatalogRow::Service { service, .. }, CatalogRow::Service { service: stored, .. })
             if is_agent_managed(stored.origin) =>
         {
-            service.origin = stored.origin;
+            *service = Service { origin: stored.origin, ..service_to_write(service.clone(), stored)? };
         }
         (CatalogRow::Check(check), CatalogRow::Check(stored)) if is_agent_managed(stored.origin) => {
+            stored.require_service(check.service_id)?;
+            *check = check_to_write(check.clone(), stored)?;
             check.origin = stored.origin;
             check.agent_run_spec = stored.agent_run_spec;
             check.kind = stored.kind;
         }
         _ => {}
     }
+    Ok(())
 }
 
 /// Returns whether the operation deletes this row, or the service that it belongs to.
@@ -249,7 +256,14 @@ mod tests {
     }
 
     fn service(verb: CatalogVerb, tag: &str, origin: RegistrationOrigin) -> TxnOp<'_> {
-        let service = Service { id: "db", name: "db", tags: Some(vec![tag]), origin, ..Service::default() };
+        let service = Service {
+            id: "db",
+            name: "db",
+            tags: Some(vec![tag]),
+            enable_tag_override: true,
+            origin,
+            ..Service::default()
+        };
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node: "n1", service } })
     }
 

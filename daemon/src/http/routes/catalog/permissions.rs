@@ -165,7 +165,8 @@ pub(crate) fn authorize_existing_check(
     }
 }
 
-/// Checks the permission to write a check, which may have belonged to another service before.
+/// Checks the permission to write a check. If another service has its id, the client needs the permission for that one too, because the
+/// refusal names it.
 pub(crate) fn authorize_check(
     guard: &AclGuard,
     rows: &impl RegisteredRows,
@@ -229,7 +230,7 @@ pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registr
     }
     for check in &wanted.checks {
         authorize_external_check(guard, view, node.name, check)?;
-        // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
+        // A check may belong to the service in the same request, which was checked above. Another service may have its id.
         if let Some(service) = &wanted.service
             && check.service_id.eq_ignore_ascii_case(service.id)
         {

@@ -45,6 +45,7 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
     }
     host_protection::keep_cluster_host_address(context, &mut request.node)?;
     for check in request.checks.iter_mut().chain(&mut request.check) {
+        check.require_supported(context.cluster.consensus.state().cluster_clock().cluster_version())?;
         check.infer_kind();
         secrets::restore_password(context, &request.node.name, check).await?;
     }
@@ -126,11 +127,26 @@ async fn propose_registration(
             return proposer.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
         }
         let txn = replaced.owner_preserving_txn(&ops)?;
+        if let Some(refusal) = txn.refusals.first() {
+            return Err(conflict_if_authorized(context, request, allows, &refusal.what).await?);
+        }
         if let Some(response) = txn.outcome_of_client_ops(proposer.propose(&txn.ops, allows).await?.outcome) {
             return response.map(drop).map_err(first_failure_error);
         }
     }
     Err(ApiError::conflict("the host repeatedly changes the same rows; nothing was written, try again".to_owned()))
+}
+
+/// Returns the error for a write that conflicts with a stored row. `why` shows that this row exists, so the permissions are checked first.
+async fn conflict_if_authorized(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    allows: impl Fn(&AclGuard, &View) -> Result<(), ApiError>,
+    why: &str,
+) -> Result<ApiError, ApiError> {
+    let guard = context.fresh_acl_guard(request).await?;
+    allows(&guard, &context.cluster.consensus.state().view()?)?;
+    Ok(ApiError::conflict(why.to_owned()))
 }
 
 fn to_txn_ops<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>> {
@@ -171,13 +187,11 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
     }
     let gone = Deregistration { node, service_id, check_id };
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);
-    if service_id.is_empty() && host_protection::is_check_run_by_host(context, node, check_id).await? {
-        // The request is only authorized, and the check stays. Consul removes it and its agent restores it, but in between a dead service
-        // would count as healthy.
-        allows(&context.acl_guard(api_request)?, &context.cluster.consensus.state().view()?)?;
-    } else {
-        context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
+    let refusal = host_protection::removal_refusal(context, &context.view(Consistency::Leader).await?, &gone)?;
+    if let Some(why) = refusal {
+        return Err(conflict_if_authorized(context, api_request, allows, &why).await?);
     }
+    context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
 

@@ -80,6 +80,7 @@ async fn prepare_catalog_ops(
             host_protection::keep_cluster_host_address(context, node)?;
         }
         if let Some(check) = row.written_check() {
+            check.require_supported(context.cluster.consensus.state().cluster_clock().cluster_version())?;
             let node = check.node.clone();
             restore_password(context, &node, check).await?;
         }
@@ -181,6 +182,15 @@ async fn propose(
     let proposer = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
     let txn = replaced.owner_preserving_txn(&ops).map_err(ApiError::from)?;
+    let mut refusals = host_protection::refused_removals(context, &ops).await?;
+    refusals.extend_from_slice(&txn.refusals);
+    if !refusals.is_empty() {
+        // The reasons show which rows exist.
+        let guard = context.fresh_acl_guard(request).await?;
+        authorize_all(&guard, &consensus.state().view().map_err(ApiError::from)?)?;
+        refusals.sort_by_key(|failure| failure.op_index);
+        return Ok(Some(Err(refusals)));
+    }
     let proposing = proposer.propose_with_grouping(&txn.ops, may_share, authorize_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_prefixes(writes);
