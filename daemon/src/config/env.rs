@@ -29,8 +29,8 @@ const NON_DAEMON_VARIABLES: [&str; 17] = [
 
 const VARIABLE_PREFIX: &str = "KONSUL_";
 
-/// The present meaning of a variable of an earlier release.
-enum LegacyVariableKind {
+/// The meaning of a variable whose name begins with `KONSUL_RAFT_`.
+enum RaftVariable {
     /// Another name of this key.
     AliasOfKey(&'static Key),
     /// The key `tls.min_version`, with values such as `TLSv1.3`.
@@ -44,43 +44,42 @@ enum LegacyVariableKind {
 }
 
 #[rustfmt::skip]
-const LEGACY_VARIABLES: [(&str, LegacyVariableKind); 19] = [
-    ("KONSUL_RAFT_TLS_ENABLED", LegacyVariableKind::TlsEnabled),
-    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_CERT_FILE.key)),
-    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_KEY_FILE.key)),
-    ("KONSUL_RAFT_TLS_CA_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_CA_FILE.key)),
-    ("KONSUL_RAFT_TLS_MIN_VERSION", LegacyVariableKind::TlsVersion),
-    ("KONSUL_RAFT_TLS_VERIFY_PEER", LegacyVariableKind::AlwaysOn("any client could act as a node and change all data")),
-    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_METHODS.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_DNS_DOMAIN.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_DNS_PORT.key)),
-    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_SEEDS.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_REGION.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_TAG_KEY.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
-    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", LegacyVariableKind::AlwaysOn("the log no longer contains the entries before the \
+const RAFT_VARIABLES: [(&str, RaftVariable); 19] = [
+    ("KONSUL_RAFT_TLS_ENABLED", RaftVariable::TlsEnabled),
+    ("KONSUL_RAFT_TLS_CERT_FILE", RaftVariable::AliasOfKey(&keys::TLS_CERT_FILE.key)),
+    ("KONSUL_RAFT_TLS_KEY_FILE", RaftVariable::AliasOfKey(&keys::TLS_KEY_FILE.key)),
+    ("KONSUL_RAFT_TLS_CA_FILE", RaftVariable::AliasOfKey(&keys::TLS_CA_FILE.key)),
+    ("KONSUL_RAFT_TLS_MIN_VERSION", RaftVariable::TlsVersion),
+    ("KONSUL_RAFT_TLS_VERIFY_PEER", RaftVariable::AlwaysOn("any client could act as a node and change all data")),
+    ("KONSUL_RAFT_DISCOVERY_METHOD", RaftVariable::AliasOfKey(&keys::DISCOVERY_METHODS.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", RaftVariable::AliasOfKey(&keys::DISCOVERY_DNS_DOMAIN.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", RaftVariable::AliasOfKey(&keys::DISCOVERY_DNS_PORT.key)),
+    ("KONSUL_RAFT_DISCOVERY_SEEDS", RaftVariable::AliasOfKey(&keys::DISCOVERY_SEEDS.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", RaftVariable::AliasOfKey(&keys::DISCOVERY_AWS_REGION.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", RaftVariable::AliasOfKey(&keys::DISCOVERY_AWS_TAG_KEY.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", RaftVariable::AliasOfKey(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
+    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", RaftVariable::AlwaysOn("the log no longer contains the entries before the \
                                                                    snapshot")),
-    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", LegacyVariableKind::AlwaysOn("a damaged snapshot would become the state")),
-    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyVariableKind::HashAlgorithm),
-    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", LegacyVariableKind::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
-    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", LegacyVariableKind::AlwaysOn("an old leader would answer reads with outdated data")),
-    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", LegacyVariableKind::AlwaysOn("two nodes would act as the leader")),
+    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", RaftVariable::AlwaysOn("a damaged snapshot would become the state")),
+    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", RaftVariable::HashAlgorithm),
+    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", RaftVariable::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
+    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", RaftVariable::AlwaysOn("an old leader would answer reads with outdated data")),
+    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", RaftVariable::AlwaysOn("two nodes would act as the leader")),
 ];
 
 /// The settings that the environment gives.
 pub(super) struct EnvironmentLayer {
     pub(super) layer: Layer,
-    /// The variable of an earlier release that switches TLS off, if there is one.
-    pub(super) legacy_tls_off_origin: Option<Origin>,
-    /// The variable of an earlier release that switches TLS on, if there is one.
-    pub(super) legacy_tls_on_origin: Option<Origin>,
+    /// The variable `KONSUL_RAFT_TLS_ENABLED`, if it switches TLS off.
+    pub(super) tls_off_origin: Option<Origin>,
+    /// The variable `KONSUL_RAFT_TLS_ENABLED`, if it switches TLS on.
+    pub(super) tls_on_origin: Option<Origin>,
 }
 
 /// Reads the variables that start with `KONSUL_`. Unknown variables are ignored with a warning: other programs use this prefix too,
 /// so they must not stop the node.
 pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> EnvironmentLayer {
-    let mut environment =
-        EnvironmentLayer { layer: Layer::default(), legacy_tls_off_origin: None, legacy_tls_on_origin: None };
+    let mut environment = EnvironmentLayer { layer: Layer::default(), tls_off_origin: None, tls_on_origin: None };
     let mut ours: Vec<(String, String)> =
         variables.into_iter().filter(|(name, _)| name.starts_with(VARIABLE_PREFIX)).collect();
     ours.sort();
@@ -93,8 +92,8 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
         let origin = Origin::EnvVariable { name: name.clone() };
         if let Some(key) = KEYS.iter().find(|key| key.env_variable() == name) {
             environment.set(key, &value, origin);
-        } else if let Some((_, meaning)) = LEGACY_VARIABLES.iter().find(|(earlier, _)| *earlier == name) {
-            environment.set_legacy(meaning, &value, origin);
+        } else if let Some((_, meaning)) = RAFT_VARIABLES.iter().find(|(known, _)| *known == name) {
+            environment.set_raft_variable(meaning, &value, origin);
         } else if !NON_DAEMON_VARIABLES.contains(&name.as_str()) {
             let text = removed::warning_for_variable(&name).unwrap_or_else(|| unknown_variable_message(&name));
             environment.layer.warnings.push(Problem::at(&origin, text));
@@ -110,8 +109,8 @@ fn unknown_variable_message(name: &str) -> String {
     let hint = match KEYS.iter().find(|key| without_prefix == Some(&key.name().to_ascii_uppercase())) {
         Some(key) => format!("did you mean `{}`?", key.env_variable()),
         None => {
-            let earlier = LEGACY_VARIABLES.iter().map(|(name, _)| *name);
-            let known: Vec<&str> = variables.iter().map(String::as_str).chain(earlier).collect();
+            let raft_names = RAFT_VARIABLES.iter().map(|(name, _)| *name);
+            let known: Vec<&str> = variables.iter().map(String::as_str).chain(raft_names).collect();
             did_you_mean(name, &known)
         }
     };
@@ -146,10 +145,10 @@ impl EnvironmentLayer {
         }
     }
 
-    fn set_legacy(&mut self, meaning: &LegacyVariableKind, text: &str, origin: Origin) {
+    fn set_raft_variable(&mut self, meaning: &RaftVariable, text: &str, origin: Origin) {
         match meaning {
-            LegacyVariableKind::AliasOfKey(key) => self.set(key, text, origin),
-            LegacyVariableKind::TlsVersion => {
+            RaftVariable::AliasOfKey(key) => self.set(key, text, origin),
+            RaftVariable::TlsVersion => {
                 let plain = text.trim_start_matches(|c: char| c.is_ascii_alphabetic());
                 self.layer.assignments.push(Assignment {
                     key: &keys::TLS_MIN_VERSION.key,
@@ -157,12 +156,12 @@ impl EnvironmentLayer {
                     origin,
                 });
             }
-            LegacyVariableKind::TlsEnabled => match parse_bool(text) {
-                Some(true) => self.legacy_tls_on_origin = Some(origin),
-                Some(false) => self.legacy_tls_off_origin = Some(origin),
+            RaftVariable::TlsEnabled => match parse_bool(text) {
+                Some(true) => self.tls_on_origin = Some(origin),
+                Some(false) => self.tls_off_origin = Some(origin),
                 None => self.layer.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyVariableKind::AlwaysOn(reason) => match parse_bool(text) {
+            RaftVariable::AlwaysOn(reason) => match parse_bool(text) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("this cannot be disabled: {reason}; remove the variable");
@@ -170,7 +169,7 @@ impl EnvironmentLayer {
                 }
                 None => self.layer.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyVariableKind::HashAlgorithm => {
+            RaftVariable::HashAlgorithm => {
                 if !matches!(text.to_ascii_lowercase().as_str(), "sha256" | "sha-256") {
                     let text = format!(
                         "snapshots are verified with sha256, and \"{text}\" is not supported; remove the variable"

@@ -348,8 +348,8 @@ struct MergedLayers {
     problems: Vec<Problem>,
     /// Ignored settings, and settings that may have an unexpected effect.
     warnings: Vec<Problem>,
-    /// The variable of an earlier release that switches TLS off, if there is one.
-    legacy_tls_off_origin: Option<Origin>,
+    /// The variable `KONSUL_RAFT_TLS_ENABLED`, if it switches TLS off.
+    tls_off_origin: Option<Origin>,
     /// The node's name if `node.name` is not set.
     default_node_name: String,
     aws: AwsEnvironment,
@@ -366,7 +366,7 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
         settings: Settings::defaults(),
         problems: Vec::new(),
         warnings: Vec::new(),
-        legacy_tls_off_origin: environment.legacy_tls_off_origin,
+        tls_off_origin: environment.tls_off_origin,
         default_node_name: sources.host_name,
         aws,
     };
@@ -376,8 +376,8 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
         merged.problems.sort_by_key(|problem| problem.line);
     }
     merged.add_layer(environment.layer);
-    if let Some(origin) = environment.legacy_tls_on_origin {
-        merged.apply_legacy_tls_on(origin);
+    if let Some(origin) = environment.tls_on_origin {
+        merged.switch_tls_on(origin);
     }
     merged.add_layer(sources.args.settings());
     merged.warn_about_effects();
@@ -392,8 +392,8 @@ impl MergedLayers {
         self.problems.extend(self.settings.apply_layer(assignments));
     }
 
-    /// Lets the variable of an earlier release switch TLS on, if the node has a certificate for it.
-    fn apply_legacy_tls_on(&mut self, origin: Origin) {
+    /// Lets `KONSUL_RAFT_TLS_ENABLED` switch TLS on, if the node has a certificate for it.
+    fn switch_tls_on(&mut self, origin: Origin) {
         if self.settings.get(&keys::TLS_MODE) != TlsMode::Off {
             return;
         }
@@ -411,7 +411,7 @@ impl MergedLayers {
 
     /// Warns about valid settings that have no effect, or an unexpected one.
     fn warn_about_effects(&mut self) {
-        if let Some(origin) = &self.legacy_tls_off_origin
+        if let Some(origin) = &self.tls_off_origin
             && self.settings.get(&keys::CLUSTER_PEERS).is_empty()
         {
             let text = "this has no effect: without cluster.peers, nodes always use TLS as soon as others may join, \
@@ -453,7 +453,7 @@ impl MergedLayers {
     /// Like [`MergedLayers::build`], with another default for `node.name`.
     fn build_with_default_name(&self, default_name: &str) -> Result<Config, Vec<Problem>> {
         let mut problems = self.problems.clone();
-        match validate::build(&self.settings, self.legacy_tls_off_origin.as_ref(), default_name) {
+        match validate::build(&self.settings, self.tls_off_origin.as_ref(), default_name) {
             Ok(mut config) if problems.is_empty() => {
                 if let Some(aws) = &mut config.discovery.aws {
                     aws.environment = self.aws.clone();
