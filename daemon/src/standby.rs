@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// Not a key of the configuration, because an earlier version has to start with the same drop-in.
+/// Not a key of the configuration, because only the drop-in of a migration sets it.
 static SERVING_MARKER_PATH: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("KONSULD_STANDBY_UNLESS").map(PathBuf::from));
 

@@ -209,7 +209,7 @@ interface HostRow {
   address: string;
   status: string;
   services: number;
-  kind?: 'server' | 'agent' | 'external';
+  kind: 'server' | 'agent' | 'external';
   unchecked?: true;
   /** Only of agents. */
   version?: string;

@@ -218,7 +218,7 @@ pub(super) fn proof_of_dns_token(host: &str, secret: &str) -> String {
 /// Returns the names of the servers and agents of Konsul.
 pub(crate) async fn joined_hosts(konsul: &Client) -> anyhow::Result<BTreeSet<String>> {
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
-    let joined = nodes.into_iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
+    let joined = nodes.into_iter().filter(|node| matches!(node.kind, NodeKind::Server | NodeKind::Agent));
     Ok(joined.map(|node| node.name).collect())
 }
 

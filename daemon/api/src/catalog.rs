@@ -114,9 +114,8 @@ pub struct NodeOverview {
     pub status: String,
     /// The number of service instances on the host.
     pub services: u64,
-    /// The part of the host in the cluster; `null`: the server has an earlier version.
-    #[serde(default)]
-    pub kind: Option<NodeKind>,
+    /// The part of the host in the cluster.
+    pub kind: NodeKind,
     /// Whether the leader does not hear this server or agent any more.
     #[serde(default)]
     pub silent: bool,

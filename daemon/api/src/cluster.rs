@@ -35,7 +35,7 @@ pub enum MemberState {
 pub struct ClusterStatus {
     /// The id of the cluster; empty before the node is a member.
     pub cluster_id: String,
-    /// The epoch, which identifies the last recovery without a majority; 0: there was none. Absent in responses of older binaries.
+    /// The epoch, which identifies the last recovery without a majority; 0: there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u32>,
     /// The answering node.
@@ -51,7 +51,7 @@ pub struct ClusterStatus {
     /// Whether every voter is reachable and caught up, and no membership change is in progress, as the leader sees it; `null`
     /// without a leader that reports it.
     pub healthy: Option<bool>,
-    /// Whether this node uses TLS for its connections to other nodes; absent in responses of older binaries.
+    /// Whether this node uses TLS for its connections to other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_enabled: Option<bool>,
     /// The hosts that use the cluster without being members; absent: there are none.
@@ -89,7 +89,7 @@ pub struct NodeStatus {
     pub applied_index: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
-    /// When the leader accepted the newest write that this node has applied; absent in responses of older binaries.
+    /// When the leader accepted the newest write that this node has applied; absent: there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_write: Option<String>,
     /// Milliseconds since this node last heard from the leader; `null` if never. 0 on the leader.
@@ -175,7 +175,7 @@ pub struct Member {
     /// connection, or it is the answering node itself.
     #[serde(default)]
     pub encryption: Option<String>,
-    /// The health of the member; absent in responses of older binaries.
+    /// The health of the member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<MemberState>,
     /// The reason why the member is not `alive`.

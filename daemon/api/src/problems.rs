@@ -77,7 +77,7 @@ pub struct Problem {
     pub explanation: Explanation,
 }
 
-/// What an operator needs to know about a problem. Empty in responses of older binaries.
+/// What an operator needs to know about a problem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Explanation {

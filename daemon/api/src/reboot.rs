@@ -12,8 +12,7 @@ pub struct RebootAssessment {
     pub obstacle: Option<String>,
     /// The services that have no other instance in their place, and such tags as `TAG.SERVICE`.
     pub interrupted_services: Vec<String>,
-    /// Whether the host held the reboot lock before this request. Servers of 0.6.0 omit it.
-    #[serde(default)]
+    /// Whether the host held the reboot lock before this request.
     pub held_lock: bool,
 }
 

@@ -1,5 +1,5 @@
 //! Backup jobs that have failed and have not succeeded since: one record for each kind of job in the replicated state, so that every node
-//! knows them. Earlier versions ignore these records.
+//! knows them.
 
 use super::report::{ReportError, update_record};
 use crate::raft::Consensus;

@@ -1,5 +1,4 @@
 //! The settings for backups and notifications that the host of each member has reported, and those of the cluster that follow from them.
-//! Earlier versions ignore this record.
 
 use super::report::{ReportError, decode_or_default, update_record};
 use crate::raft::Consensus;

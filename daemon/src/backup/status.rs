@@ -14,11 +14,11 @@ use konsul_api::time::rfc3339;
 use konsul_state::{StateError, View, encode_versioned, fields};
 use std::path::Path;
 
-/// A record beside those of `report`, in which earlier versions accept no further field.
+/// A record beside those of `report`, whose format has no room for a further field.
 const DETAILS_RECORD_KEY: &[u8] = b"backup-details";
 const RECORD_VERSION: u8 = 1;
 
-/// The source of a report. It repeats the report, because an earlier version may have replaced that one since.
+/// The source of a report. It repeats the report, because stored data may have a newer report without a source.
 #[derive(Debug, Clone)]
 struct BackupRunDetails {
     run: BackupRun,

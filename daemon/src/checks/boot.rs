@@ -1,8 +1,7 @@
 //! Distinguishes a reboot of the host, which has ended its applications, from a restart of this process.
 //!
 //! The kernel's boot id shows most reboots. It stays the same after a soft reboot, and the sandbox of the service hides that of a
-//! container. So `systemd-tmpfiles` also writes a mark at each boot, whose time shows these. Each sign has a file of its own, because
-//! earlier versions compare the whole file of the boot id.
+//! container. So `systemd-tmpfiles` also writes a mark at each boot, whose time shows these. Each sign has a file of its own.
 
 use crate::durable;
 use crate::telemetry::chain;

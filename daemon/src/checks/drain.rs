@@ -1,8 +1,7 @@
 //! Takes the instances of this host out of DNS before it shuts down, as far as others replace them.
 //!
 //! The mark is a critical check of the host. Unlike `serfHealth`, it ends no session, and unlike maintenance, it ends by itself: each process
-//! removes a mark that it has not set. So that also happens after a restore of a backup. Earlier versions remove the row like that of a deleted
-//! file.
+//! removes a mark that it has not set. So that also happens after a restore of a backup.
 
 use super::ChecksError;
 use super::check_state::HostCatalog;

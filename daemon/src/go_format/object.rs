@@ -220,8 +220,8 @@ impl<'j> FieldVisitor<'j> {
         self.field_with_reader::<T, T>(name, to, T::read, about);
     }
 
-    /// A field that earlier releases listed as unsupported. They accepted a zero value of any type, so such a value still means no field.
-    pub(crate) fn formerly_unsupported_field<T: JsonType<'j> + Default>(
+    /// A field that may also have the zero value of another type, such as `[]` for a map, which means no field. Stored service files have that.
+    pub(crate) fn field_with_any_zero<T: JsonType<'j> + Default>(
         &mut self,
         name: &'static str,
         to: &mut T,

@@ -47,7 +47,7 @@ pub(super) fn find_problem(view: &View, status: &ClusterStatus) -> Result<Option
     Ok(describe(since_ms, has_shrunk || is_unattended, status))
 }
 
-/// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
+/// `since`: the recorded time. The voters are counted again, because the leader clears the record only later.
 fn describe(since: Option<u64>, counts_at_once: bool, status: &ClusterStatus) -> Option<Problem> {
     let is_lasting =
         (since.is_some() || counts_at_once) && status.members.iter().filter(|member| member.voter).count() == 2;

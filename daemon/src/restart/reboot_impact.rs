@@ -29,7 +29,7 @@ fields!(HealthBaseline { services, check_ids });
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ServiceBaseline {
     name: String,
-    /// Critical for a standby. Versions before 1.0.0 store and read that as passing.
+    /// Critical for a standby. Records from before 1.0.0 have passing instead.
     status: CheckStatus,
     host_count: u64,
     cluster_count: u64,

@@ -9,12 +9,13 @@
 //! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
 //! | 6 | links between datacenters ([`crate::JoinRole::Datacenter`], [`crate::WriteLink`]) |
 //! | 7 | the deletion of replaced keys in steps ([`crate::Restore::Sweep`]) |
-//! | 8 | see [`VERSION_OF_SAFE_DEFAULTS`] |
+//! | 8 | the mark of an undo ([`crate::KeepHistory`]) |
 //!
 //! A binary applies the entries of every version, by the rules of that version. Since version 5 the state machine keeps the index of a
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
 //! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
-//! version 7 a restore switches two tables of keys instead of copying one.
+//! version 7 a restore switches two tables of keys instead of copying one. Since version 8 the history keeps the value before the
+//! last write, and a check cannot move to another service.
 //!
 //! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
 //! it further, once every member supports the next one. The version is never lowered.
@@ -54,7 +55,7 @@ pub const VERSION_OF_SAFE_DEFAULTS: u32 = 8;
 /// Describes what an operator gains by raising the cluster to this version; `None`: no operator does that, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     (version == VERSION_OF_SAFE_DEFAULTS)
-        .then_some("the safer rules of Konsul 2.0 for keys, their history and the catalog")
+        .then_some("undo after quick writes, and checks of external hosts that stay with their service")
 }
 
 /// Raises the cluster version. From here on the log may contain commands of this version. The version is never lowered.

@@ -128,7 +128,7 @@ fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> Strin
     let has_times = nodes.iter().any(|node| node.heard.is_some());
     let mut rows = Vec::new();
     for node in nodes {
-        let kind = node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string());
+        let kind = ApiNameCell(node.kind);
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status_cell(&node.status), &node.services]);
         if has_versions {
             cells.push(Cell::new(node_version(node, servers).unwrap_or("-")));
@@ -151,7 +151,7 @@ fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> Strin
 
 /// Returns the version that a server reports itself, or else the one in the catalog.
 fn node_version<'v>(node: &'v NodeOverview, servers: Option<&'v UpgradeStatus>) -> Option<&'v str> {
-    if node.kind == Some(NodeKind::Server)
+    if node.kind == NodeKind::Server
         && let Some(servers) = servers
         && let Some(member) = servers.members.iter().find(|member| member.name == node.name)
     {

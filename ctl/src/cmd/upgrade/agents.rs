@@ -26,7 +26,7 @@ impl AgentVersions {
     /// Selects the agents from all hosts of the catalog.
     pub(super) fn from_hosts(hosts: Vec<NodeOverview>) -> Self {
         let mut by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for host in hosts.into_iter().filter(|host| host.kind == Some(NodeKind::Agent)) {
+        for host in hosts.into_iter().filter(|host| host.kind == NodeKind::Agent) {
             by_version.entry(host.version.unwrap_or_else(|| "unknown".to_owned())).or_default().push(host.name);
         }
         Self::Known(by_version)

@@ -38,7 +38,7 @@ pub(super) async fn require_none(nodes: &NodeQueryRunner, context: &Context) -> 
 
 fn old_hosts(status: &UpgradeStatus, hosts: &[NodeOverview]) -> Vec<String> {
     let servers = status.members.iter().map(|member| ("server", &member.name, &member.version));
-    let agents = hosts.iter().filter(|host| host.kind == Some(NodeKind::Agent));
+    let agents = hosts.iter().filter(|host| host.kind == NodeKind::Agent);
     let all = servers.chain(agents.map(|host| ("agent", &host.name, &host.version)));
     all.filter(|(_, _, version)| !version.as_deref().is_some_and(is_supported_release))
         .map(|(kind, name, version)| format!("the {kind} {name} ({})", version.as_deref().unwrap_or("unknown version")))

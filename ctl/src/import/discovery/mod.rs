@@ -82,7 +82,7 @@ impl<'c> Importer<'c> {
         if nodes.is_empty() {
             return Ok(None);
         }
-        let joined = nodes.iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
+        let joined = nodes.iter().filter(|node| matches!(node.kind, NodeKind::Server | NodeKind::Agent));
         Ok(Some(joined.map(|node| node.name.to_ascii_lowercase()).collect()))
     }
 

@@ -86,12 +86,12 @@ impl<'j> Object<'j> for ServiceFields<'j> {
         list.field("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
-        list.formerly_unsupported_field(
+        list.field_with_any_zero(
             "Locality",
             &mut service.locality,
             "Where the instance runs. It is only stored for clients.",
         );
-        list.formerly_unsupported_field(
+        list.field_with_any_zero(
             "SocketPath",
             &mut service.socket_path,
             "The Unix socket of the service. It is only stored for clients.",

@@ -53,7 +53,7 @@ pub struct CrossCert {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaRecord {
     generations: Vec<CaGeneration>,
-    /// The cross-certificates between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
+    /// The cross-certificates between earlier CAs, newest first. They are in a record of their own.
     older_cross_certs: Vec<CrossCert>,
 }
 

@@ -1,4 +1,4 @@
-//! The record of the newest CA whose key was stolen. Earlier versions ignore it.
+//! The record of the newest CA whose key was stolen.
 //!
 //! A CA does not expire, so a client that keeps trusting a stolen one stays open to the thief for good. The HTTPS port therefore omits the
 //! cross-certificates of that CA and of earlier ones, which makes such a client fail. Agents still get them, and replace their CA.

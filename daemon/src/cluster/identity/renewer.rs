@@ -413,7 +413,7 @@ fn renewal_urgency(
     RenewalTiming { now_ms, lifetime: configured_lifetime, jitter_factor }: RenewalTiming,
 ) -> RenewalDue {
     let Validity { not_before_ms, not_after_ms } = own.validity;
-    // Leaders of earlier releases date certificates back less. For their certificates, the whole length is the life.
+    // Stored certificates of earlier releases are dated back less. For them, the whole length is the life.
     let lifetime_if_not_backdated = own.validity.length().min(configured_lifetime);
     let lifetime = ca::lifetime_of(own.validity).max(lifetime_if_not_backdated);
     let time_left = Duration::from_millis(not_after_ms.saturating_sub(now_ms));

@@ -1,7 +1,6 @@
 //! The header that names the person behind `sudo`, and with which an agent vouches for a client of its admin socket.
 //!
-//! It is `Proxy-Authorization`, because agents of every version remove that header from the requests of their clients. An earlier agent would
-//! forward a header of our own, so each of its clients could claim a name.
+//! It is `Proxy-Authorization`, which agents remove from the requests of their clients, so that no client can claim a name.
 
 use super::client::{Client, ProcessCredentials};
 use hyper::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};

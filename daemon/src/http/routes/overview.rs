@@ -127,7 +127,7 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         address: node.address.to_owned(),
         status: node.status.api_name().to_owned(),
         services: node.instance_count,
-        kind: Some(kind),
+        kind,
         silent: silent.is_some(),
         unchecked: !node.is_checked,
         version,

@@ -101,11 +101,7 @@ impl NodeBody {
         list.field("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
         list.field("NodeMeta", &mut self.meta, "Free key/value pairs.");
         list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
-        list.formerly_unsupported_field(
-            "Locality",
-            &mut self.locality,
-            "Where the host runs. It is only stored for clients.",
-        );
+        list.field_with_any_zero("Locality", &mut self.locality, "Where the host runs. It is only stored for clients.");
         list.unsupported_fields(&["Partition", "PeerName"]);
         list.require(&["Node"]);
     }
@@ -159,12 +155,12 @@ impl Object<'_> for ServiceBody {
         list.field("Port", &mut self.port, "The port of the service.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
-        list.formerly_unsupported_field(
+        list.field_with_any_zero(
             "Locality",
             &mut self.locality,
             "Where the instance runs. It is only stored for clients.",
         );
-        list.formerly_unsupported_field(
+        list.field_with_any_zero(
             "SocketPath",
             &mut self.socket_path,
             "The Unix socket of the service. It is only stored for clients.",

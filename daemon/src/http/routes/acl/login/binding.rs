@@ -20,7 +20,7 @@ const KIND: &str = "binding rule";
 const BIND_TYPES_BY_NAME: [(&str, BindType); 4] =
     [("service", BindType::Service), ("role", BindType::Role), ("node", BindType::Node), ("policy", BindType::Policy)];
 /// A rule for a policy is stored as one for a role whose name has this prefix, so that it needs no new cluster version. No role has such a
-/// name. A node of 0.4.0 stores the rule, and refuses the logins that it selects.
+/// name.
 const POLICY_PREFIX: &str = "policy:";
 
 /// The kind of object that a binding rule grants.
