@@ -72,7 +72,7 @@ async fn abort_if_stalled(deps: &LeaderDeps, restore: ActiveRestore, unchanged: 
         target: format!("a restore that had staged {} keys", restore.entries),
         outcome: Outcome::Refused(format!(
             "aborted after {} s without progress; no key was replaced",
-            timeout.as_secs()
+            STALL_TIMEOUT.as_secs()
         )),
     });
     Ok(())
