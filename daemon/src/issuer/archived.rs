@@ -1,5 +1,5 @@
-//! Restores tenants from an archive: those that this cluster never had, because all hosts were lost and verifiers still trust these issuers,
-//! and deleted ones that an operator names.
+//! Restores tenants from an archive: those that this cluster never had, because all hosts were lost and verifiers still trust these
+//! issuers, and deleted ones that an operator names.
 //!
 //! Nodes that have the sealing key of that time keep the old signing keys. Otherwise new keys are made, and tokens that the old keys signed
 //! are still accepted.

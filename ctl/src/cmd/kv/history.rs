@@ -21,7 +21,8 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The cluster keeps the last 10 values of a key for 30 days. Of writes by one client that are at most a minute \
-                  apart, it keeps the first and the last, and shows the others as merged. To restore an old value, use `konsulctl kv undo`.\n\n\
+                  apart, it keeps the first and the last, and shows the others as merged. \
+                  To restore an old value, use `konsulctl kv undo`.\n\n\
                   Examples:\n  konsulctl kv history app/color\n  konsulctl kv history app/ --recurse --since 1d"
 )]
 pub(crate) struct HistoryArgs {

@@ -172,7 +172,8 @@ def tree_without_key(d: Difference) -> object:
 
 @known("`set` and `delete` ignore", changes_state=True)
 def index_as_condition(d: Difference) -> object:
-    is_conditional = any(op["Verb"] in ("set", "delete") and ("Index" in op or "ModifyIndex" in op.get(kind, {})) for kind, op in operations(d))
+    with_index = [op["Verb"] for kind, op in operations(d) if "Index" in op or "ModifyIndex" in op.get(kind, {})]
+    is_conditional = "set" in with_index or "delete" in with_index
     return is_conditional and "index is stale" in texts(d)[1]
 
 

@@ -120,8 +120,8 @@ fn value_in_series(
         Some(ChangeMark::ContinuesSeries) => Some(last_index),
         Some(ChangeMark::None) | None => None,
     };
-    // A replaced row makes the history no larger. So it needs no units, and a fast writer neither loses its last value nor uses up the units
-    // of other clients.
+    // A replaced row makes the history no larger. So it needs no units, and a fast writer neither loses its last value nor uses up the
+    // units of other clients.
     let is_free = replaces.is_some() && w.history.keep_old_values != KeepHistory::Never;
     let available = if is_free { u64::MAX } else { available_budget_units(w) };
     Ok(match value_retention_refusal(old, 0, available) {
