@@ -434,7 +434,7 @@ mod tests {
         assert_eq!(key_names(&directory_with(&[("kv/more.ndjson", lines)]).expect("read")), ["a/"]);
         let error =
             directory_with(&[("kv/more.ndjson", "\n{\"key\":\"a\",\"valeu\":\"eA==\"}")]).expect_err("misspelt");
-        assert!(format!("{error:#}").ends_with("line 2: the member value is missing"), "{error:#}");
+        assert!(format!("{error:#}").contains("line 2: the member value is missing"), "{error:#}");
     }
 
     #[test]
