@@ -107,7 +107,8 @@ fn resuming_an_import_is_refused_if_the_file_or_the_prefix_has_changed() {
 #[test]
 fn the_later_line_of_a_key_wins_despite_concurrent_batches() {
     let (server, dir) = set_up();
-    let text: String = (0..200).map(|n| format!("{{\"key\":\"k/{}\",\"flags\":{n}}}\n", n % 10)).collect();
+    let text: String =
+        (0..200).map(|n| format!("{{\"key\":\"k/{}\",\"value\":\"\",\"flags\":{n}}}\n", n % 10)).collect();
     fs::write(dir.path().join("f"), text).expect("write");
     assert_code(&run(&server, dir.path(), &["kv", "import", "f", "--batch", "7", "--in-flight", "8"]), 0);
     let flags: Vec<u64> = content(&server).iter().map(|(_, _, flags)| *flags).collect();

@@ -164,6 +164,11 @@ def false_flag(d: Difference) -> object:
     return is_of_deletion or "stale=false&consistent" in d.request.path and "conflicting semantics" in texts(d)[0]
 
 
+@known("`enable` without a value", changes_state=True)
+def bare_enable(d: Difference) -> object:
+    return d.consul.status == 400 and d.consul.body == 'Invalid value for enable: ""'
+
+
 @known("without a `Key`", changes_state=True)
 def tree_without_key(d: Difference) -> object:
     is_empty_tree = any(op["Verb"].endswith("tree") and not op["Key"] for kind, op in operations(d) if kind == "KV")
