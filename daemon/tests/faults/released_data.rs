@@ -81,27 +81,37 @@ fn assert_three_servers_open(commit: &str) {
     assert_eq!(lost.get("/v1/cluster/upgrade").unwrap().json::<UpgradeStatus>().cluster_version, VERSION_MAX);
 }
 
-macro_rules! releases {
-    ($($version:ident: $commit:literal,)+) => {$(
-        mod $version {
-            #[test]
-            fn a_single_node_opens_with_all_keys() {
-                super::assert_single_node_opens($commit);
-            }
-
-            #[test]
-            fn two_of_three_servers_open_with_all_keys_and_the_third_catches_up() {
-                super::assert_three_servers_open($commit);
-            }
-        }
-    )+};
+fn assert_data_opens(commit: &str) {
+    assert_single_node_opens(commit);
+    assert_three_servers_open(commit);
 }
 
-releases! {
-    version_2: "30adbb9",
-    version_3: "535d2aa",
-    version_4: "e124688",
-    version_5: "f48de71",
-    version_6: "cb74c61",
-    version_7: "23b1fd5",
+#[test]
+fn data_of_version_2_opens_with_all_keys() {
+    assert_data_opens("30adbb9");
+}
+
+#[test]
+fn data_of_version_3_opens_with_all_keys() {
+    assert_data_opens("535d2aa");
+}
+
+#[test]
+fn data_of_version_4_opens_with_all_keys() {
+    assert_data_opens("e124688");
+}
+
+#[test]
+fn data_of_version_5_opens_with_all_keys() {
+    assert_data_opens("f48de71");
+}
+
+#[test]
+fn data_of_version_6_opens_with_all_keys() {
+    assert_data_opens("cb74c61");
+}
+
+#[test]
+fn data_of_version_7_opens_with_all_keys() {
+    assert_data_opens("23b1fd5");
 }

@@ -102,7 +102,7 @@ impl Site {
         let survivor = self.server();
         self.cluster.assert_digests_equal();
         self.cluster.nodes.iter().for_each(Node::kill9);
-        crate::support::konsulctl::recover(&self.cluster, survivor);
+        konsulctl::recover(&self.cluster, survivor);
         survivor.start();
     }
 
