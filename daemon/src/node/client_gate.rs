@@ -5,6 +5,7 @@
 //! leader has. Until then it answers like a node without a cluster. So do the nodes of a bootstrap token until a majority has joined,
 //! and the members of a cluster that is too old to be served, until they have raised its version.
 
+use super::own_state::has_applied_own_join;
 use super::{enter, supervise};
 use crate::checks::{ChecksTask, HostChecks};
 use crate::cluster::forming::bootstrap_token::{self, BootstrapState};
@@ -22,19 +23,6 @@ use tokio_util::sync::CancellationToken;
 /// The operator who requested the join gets a response after this time at the latest, even if the node is still receiving a large
 /// state.
 const JOIN_REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
-
-/// Returns whether this node has applied the log entry that made it a member, and so everything that the cluster had before.
-pub(super) fn has_applied_own_join(consensus: &Consensus) -> bool {
-    consensus.state().has_member(consensus.identity().node_id).unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot read the members from the state; this node waits for the leader");
-        false
-    })
-}
-
-/// Returns whether this node has a state, but of a cluster version that it does not serve.
-pub(super) fn awaits_served_version(consensus: &Consensus) -> bool {
-    !raft::has_served_version(consensus) && has_applied_own_join(consensus)
-}
 
 /// The parts that start when the node may answer clients.
 pub(super) struct ClientGate {

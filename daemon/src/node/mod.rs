@@ -23,6 +23,7 @@ mod member_file;
 mod member_probe;
 mod member_tasks;
 pub mod offline;
+mod own_state;
 mod power_off;
 mod recovered;
 mod rejoin;

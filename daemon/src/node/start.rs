@@ -8,6 +8,7 @@ use super::formation::Formation;
 use super::former_members::FormerMemberMonitor;
 use super::handler::{FormingState, PeerRequestHandler, PeerServices};
 use super::listen::{BoundSockets, SocketFileGuard};
+use super::own_state::has_applied_own_join;
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
@@ -373,7 +374,7 @@ impl Node {
         let founding = open.peer_handler.forming.bootstrap.founding(consensus.identity().cluster_id);
         let is_cluster_formed = founding.is_none() && !origin::is_incomplete(&consensus);
         // DNS begins to answer here if this node has the state already.
-        let has_served_state = client_gate::has_applied_own_join(&consensus) && raft::has_served_version(&consensus);
+        let has_served_state = has_applied_own_join(&consensus) && raft::has_served_version(&consensus);
         let has_state = is_cluster_formed && (forms_cluster || has_served_state);
         if has_state && let Some(sender) = open.dns_state_sender.take() {
             // Sending fails if DNS is off.

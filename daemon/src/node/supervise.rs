@@ -159,7 +159,7 @@ pub(super) async fn report_started_if_leaderless(consensus: Consensus, superviso
         let is_able_to_catch_up = consensus.leader().is_some()
             && consensus.fence_reason().is_none()
             && !origin::is_incomplete(&consensus)
-            && !super::client_gate::awaits_served_version(&consensus);
+            && !super::own_state::awaits_served_version(&consensus);
         if is_able_to_catch_up {
             last_able_at = Instant::now();
         } else if last_able_at.elapsed() >= LEADER_TIMEOUT {

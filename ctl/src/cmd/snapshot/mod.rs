@@ -16,8 +16,7 @@ mod settings;
 mod show;
 mod verify;
 
-pub(crate) use options::RestoreSafetyArgs;
-pub(crate) use restore::RestoreArgs;
+pub(crate) use restore::{RestoreArgs, RestoreSafetyArgs};
 pub(crate) use save::SaveArgs;
 pub(crate) use settings::find_mistakes;
 

@@ -1,11 +1,9 @@
 //! Options that several subcommands of `konsulctl snapshot` share.
 
-use super::backup_before_restore::BackupBeforeRestoreArgs;
 use crate::backup::{
     archive::age::{DecryptionKey, IdentityFile, Recipients},
     destination::{log_retention::LogRetention, retention::RetentionPolicy},
     point_in_time::PointInTime,
-    restore::RestoreOptions,
     time_parser,
 };
 use clap::builder::{PathBufValueParser, TypedValueParser as _};
@@ -114,39 +112,6 @@ impl PointInTimeArgs {
             to_index: self.to_index,
             cluster_id: self.of_cluster.clone(),
             epoch: self.of_epoch,
-        }
-    }
-}
-
-/// How careful to be.
-#[derive(Debug, Clone, clap::Args)]
-pub(crate) struct RestoreSafetyArgs {
-    /// Do not ask for confirmation
-    #[arg(long)]
-    yes: bool,
-    /// Like --yes, but only if the cluster has this id
-    #[arg(long, value_name = "ID")]
-    pub(super) cluster: Option<String>,
-    /// Verify everything, print what would be replaced, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// Restore it even if the archive belongs to another cluster
-    #[arg(long)]
-    allow_cluster_change: bool,
-    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
-    #[arg(long)]
-    allow_datacenter_change: bool,
-    #[command(flatten)]
-    pub(super) backup: BackupBeforeRestoreArgs,
-}
-
-impl RestoreSafetyArgs {
-    pub(super) fn options(&self) -> RestoreOptions {
-        RestoreOptions {
-            yes: self.yes || self.cluster.is_some(),
-            dry_run: self.dry_run,
-            allow_cluster_change: self.allow_cluster_change,
-            allow_datacenter_change: self.allow_datacenter_change,
         }
     }
 }

@@ -1,8 +1,9 @@
 //! `konsulctl snapshot restore`: verifies a backup, asks for confirmation, saves the current state, replaces it, and checks the result.
 
 use super::{
+    backup_before_restore::BackupBeforeRestoreArgs,
     exact_command::ExactCommand,
-    options::{DecryptionKeyArgs, PointInTimeArgs, RestoreSafetyArgs},
+    options::{DecryptionKeyArgs, PointInTimeArgs},
     restore_check::HostsAfterRestore,
     restore_summary::{self as summary, revoked_tokens_warning},
     show::describe_archive,
@@ -62,6 +63,39 @@ pub(crate) struct RestoreArgs {
     config: Option<PathBuf>,
     #[command(flatten)]
     konsuld: KonsuldArgs,
+}
+
+/// How careful to be.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct RestoreSafetyArgs {
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Like --yes, but only if the cluster has this id
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+    /// Verify everything, print what would be replaced, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Restore it even if the archive belongs to another cluster
+    #[arg(long)]
+    allow_cluster_change: bool,
+    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
+    #[arg(long)]
+    allow_datacenter_change: bool,
+    #[command(flatten)]
+    backup: BackupBeforeRestoreArgs,
+}
+
+impl RestoreSafetyArgs {
+    fn options(&self) -> RestoreOptions {
+        RestoreOptions {
+            yes: self.yes || self.cluster.is_some(),
+            dry_run: self.dry_run,
+            allow_cluster_change: self.allow_cluster_change,
+            allow_datacenter_change: self.allow_datacenter_change,
+        }
+    }
 }
 
 impl RestoreArgs {
