@@ -93,7 +93,7 @@ fn require_distinct_addresses(all: &[&Node]) -> anyhow::Result<()> {
     )))
 }
 
-/// Checks that the cluster survives the restart of one node, and that all nodes are healthy and have the same state.
+/// Checks that the cluster survives the restart of one node, and that all nodes are healthy.
 pub(super) async fn require_healthy(members: &[Member], nodes: &NodeQueryRunner) -> anyhow::Result<()> {
     let voters = members.iter().filter(|member| member.voter).count();
     if voters < VOTERS_MIN {
@@ -108,12 +108,15 @@ pub(super) async fn require_healthy(members: &[Member], nodes: &NodeQueryRunner)
             response.one_line_text()
         )));
     }
-    let response = nodes.query_cluster(&["cluster", "compare"]).await?;
+    Ok(())
+}
+
+/// Checks that all nodes have the same state. It asks a node the way the upgrade does later, so that a missing permission shows now.
+pub(super) async fn require_equal_states(node: &Node, nodes: &NodeQueryRunner) -> anyhow::Result<()> {
+    let response = nodes.query(node, &["cluster", "compare"]).await?;
     if !response.is_success() {
-        let text = format!(
-            "the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md",
-            response.one_line_text()
-        );
+        let text =
+            format!("{} cannot confirm that the nodes hold the same state: {}", node.name, response.one_line_text());
         return Err(precondition_error(text));
     }
     Ok(())

@@ -140,6 +140,7 @@ impl<'a> RollingUpgrade<'a> {
         let all: Vec<&Node> = ordered_nodes.iter().map(|turn| &turn.node).collect();
         checks::require_reachable(&all, &install_method, &query_runner).await?;
         checks::require_healthy(&members, &query_runner).await?;
+        checks::require_equal_states(all[0], &query_runner).await?;
         old_releases::require_none(&query_runner, context).await?;
         checks::require_recent_backup(run.backup_age, &query_runner).await?;
         Ok(Self { install_method, query_runner, progress, ordered_nodes, health_timeout: run.gate, context })
@@ -304,7 +305,7 @@ impl<'a> RollingUpgrade<'a> {
         let response = self.query_runner.query(node, &["cluster", "compare"]).await?;
         anyhow::ensure!(
             response.is_success(),
-            "its state differs from that of the other nodes: {}",
+            "it cannot confirm that the nodes hold the same state: {}",
             response.one_line_text()
         );
         Ok(())
