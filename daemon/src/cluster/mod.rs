@@ -1,6 +1,7 @@
 //! Forms a cluster and admits nodes to it.  Knows nothing about: keys and values.
 
 pub mod agent_entry;
+pub mod agent_release;
 pub mod ca;
 pub mod catalog_address;
 pub mod clock_skew;

@@ -2,14 +2,15 @@
 
 use super::cluster::member_problem_id;
 use crate::checks::{check_facts, is_maintenance};
+use crate::cluster::agent_release;
 use konsul_api::availability::{CheckFacts, InstanceState};
-use konsul_api::catalog::{SHUTDOWN_CHECK_ID, VERSION_META_KEY, maintenance_end_ms};
+use konsul_api::catalog::{SHUTDOWN_CHECK_ID, maintenance_end_ms};
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, NextStep, Problem, ProblemReason, Severity};
 use konsul_api::text_formats::check::{maintenance_reason, split_http_output};
 use konsul_api::unit_report::{self, UnitReport, guarded_service};
-use konsul_api::upgrade::{TOO_OLD_TEXT, is_supported_release};
+use konsul_api::upgrade::TOO_OLD_TEXT;
 use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -133,7 +134,7 @@ fn add_failing_host<'v>(
         let reported_here: Vec<_> = checks.iter().copied().filter(|check| !is_member_silence(check)).collect();
         let mut problem = host_problem(host, &reported_here, to_u64(on_host.len()));
         if let Some(problem) = &mut problem
-            && runs_unsupported_agent(view, host)?
+            && agent_release::is_too_old(view, host)?
         {
             problem.explanation.cause = format!("the servers refuse it, because it {TOO_OLD_TEXT}");
         }
@@ -150,17 +151,6 @@ fn add_failing_host<'v>(
     }
     found.problems.extend(problem.map(|problem| Problem { since: critical_since_ms, ..problem }));
     Ok(())
-}
-
-/// Returns whether the agent of this host has reported a release to which the servers do not talk.
-fn runs_unsupported_agent(view: &View, host: &str) -> Result<bool, StateError> {
-    let Some(row) = view.node(host)? else { return Ok(false) };
-    Ok(row
-        .value
-        .meta
-        .iter()
-        .flatten()
-        .any(|(name, version)| *name == VERSION_META_KEY && !is_supported_release(version)))
 }
 
 /// Returns whether this critical check says that its host is silent, or is about to be.

@@ -133,7 +133,10 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
     .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = JoiningNode { versions: SupportedVersions { oldest: 1, newest: 6 }, ..new_applicant("n2", &dir) };
+    let unsupported = JoiningNode { versions: SupportedVersions { oldest: 1, newest: 6 }, ..new_applicant("n2", &dir) };
+    let (code, why) = refused(&token, &n1, &unsupported).await;
+    assert!(code == RefusalCode::IncompatibleVersion && why.contains("n2 runs a Konsul before 1.1.0"), "{why}");
+    let old = JoiningNode { versions: SupportedVersions { oldest: 1, newest: 7 }, ..new_applicant("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::THIS_BINARY.newest);
     assert!(

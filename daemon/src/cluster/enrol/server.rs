@@ -24,7 +24,10 @@ use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use crate::tls::{JoinerCertificate, is_node_name};
 use bytes::Bytes;
-use konsul_state::{CatalogWrite, DecodeError, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken};
+use konsul_api::upgrade::TOO_OLD_TEXT;
+use konsul_state::{
+    CatalogWrite, DecodeError, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken, VERSION_SERVED_MIN,
+};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -221,6 +224,10 @@ impl Enroller {
         let key =
             key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
+        if request.versions.newest < VERSION_SERVED_MIN {
+            let why = format!("{} {TOO_OLD_TEXT}", request.name);
+            return Err(denied(RefusalCode::IncompatibleVersion, JoinRefusalReason::NodeIdNotAllowed, why).into());
+        }
         if token.role == JoinRole::Datacenter || is_for_link {
             return self.admit_link(from, request, &token, spki).await;
         }

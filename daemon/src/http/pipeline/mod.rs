@@ -35,6 +35,7 @@ use crate::http::route::{
     ErrorFormat, Handler, Method as RouteMethod, ReadParamSupport, RequiredPermission, Route, WritesState,
 };
 use crate::http::router::{self, ROUTES, RouteMatch};
+use crate::http::routes::agent_host;
 use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::http::workers::Workers;
@@ -440,9 +441,7 @@ async fn handle_on_member(
     request: &mut ApiRequest<'_>,
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
-    if let Some(host) = request.client.agent() {
-        context.cluster.liveness.record_request_if_alive(&host.name);
-    }
+    agent_host::admit_request(context, route, request)?;
     context.cluster.acl.add_address_in_watch_mode(&mut request.caller, request.client.address());
     if let Some(datacenter) = outgoing_link::requested_datacenter(route, request) {
         return Box::pin(outgoing_link::handle(context, route, request, &datacenter, body)).await;

@@ -38,6 +38,8 @@ pub(crate) struct AgentClient {
     pub(crate) name: Arc<str>,
     /// Whether the host has shown that it is alive since the response to its request was polled last.
     pub(crate) has_new_heartbeat: AtomicBool,
+    /// Whether the catalog had an unsupported release for the host when it connected. It may have been upgraded since.
+    pub(crate) was_too_old: bool,
 }
 
 /// The routes that a port serves.

@@ -2,6 +2,7 @@
 
 use crate::acl::AclGuard;
 use crate::checks::{checks_with_host, failing_checks, failing_since_ms, instance_state};
+use crate::cluster::agent_release;
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
 use crate::http::route::{
@@ -11,7 +12,7 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, Res
 use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::watch::Topic;
 use konsul_api::availability::InstanceState;
-use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
+use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview};
 use konsul_api::text_formats::check::last_heard;
 use konsul_state::{
     CheckStatus, Index, Level, NodeSummary, RegistrationOrigin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
@@ -104,13 +105,6 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
     Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, failing_since, tags })
 }
 
-/// Returns the version that an agent has written into the metadata of its host.
-fn agent_version(view: &View, host: &str) -> Result<Option<String>, StateError> {
-    let Some(row) = view.node(host)? else { return Ok(None) };
-    let mut meta = row.value.meta.iter().flatten();
-    Ok(meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()))
-}
-
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
 fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
     let health = view.check(node.name, SERF_HEALTH)?.map(|row| row.value);
@@ -121,7 +115,7 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         (None, None) => NodeKind::External,
     };
     let silent = health.filter(|check| check.status == CheckStatus::Critical);
-    let version = if kind == NodeKind::Agent { agent_version(view, node.name)? } else { None };
+    let version = if kind == NodeKind::Agent { agent_release::reported(view, node.name)? } else { None };
     Ok(NodeOverview {
         name: node.name.to_owned(),
         address: node.address.to_owned(),

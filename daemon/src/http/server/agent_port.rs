@@ -4,6 +4,7 @@ use super::tls_port::serve_stream;
 use super::{ServedNode, Server, agent_streams};
 use crate::checks::subscribe;
 use crate::clock::slots::ClientSlots;
+use crate::cluster::agent_release;
 use crate::http::cluster_info::CONNECTIONS_PER_HOST_MAX;
 use crate::http::context::MemberContext;
 use crate::http::limits::LinkQuota;
@@ -103,7 +104,7 @@ struct Claim<'c> {
 /// The owner of the key that a connection has proved.
 enum KeyOwner {
     /// An agent, with its name as the cluster spells it.
-    Agent(Arc<str>),
+    Agent { name: Arc<str>, is_too_old: bool },
     /// A linked datacenter, with its name.
     Datacenter(String),
 }
@@ -121,8 +122,9 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let claim = Claim { name: &name, spki: &spki_sha256, is_link };
     // The key of the connection identifies an agent or a linked datacenter. A link holds its slot until the connection ends.
     let (client, _link_slot) = match find_owner(context, claim).await {
-        Ok(Some(KeyOwner::Agent(name))) => {
-            (Client::Agent(AgentClient { address, name, has_new_heartbeat: AtomicBool::new(false) }.into()), None)
+        Ok(Some(KeyOwner::Agent { name, is_too_old })) => {
+            let has_new_heartbeat = AtomicBool::new(false);
+            (Client::Agent(AgentClient { address, name, has_new_heartbeat, was_too_old: is_too_old }.into()), None)
         }
         Ok(Some(KeyOwner::Datacenter(datacenter))) => {
             let label = format!("the link from {datacenter}").into();
@@ -181,7 +183,8 @@ fn owner_in_view(view: &View, claim: Claim<'_>) -> Result<Option<KeyOwner>, Stat
         return Ok(view.link_from_key(claim.spki)?.map(|link| KeyOwner::Datacenter(link.value.datacenter)));
     }
     let host = view.agent_host(claim.name)?.filter(|host| host.value.spki_hash == *claim.spki);
-    Ok(host.map(|host| KeyOwner::Agent(host.value.name.into())))
+    let is_too_old = agent_release::is_too_old(view, claim.name)?;
+    Ok(host.map(|host| KeyOwner::Agent { name: host.value.name.into(), is_too_old }))
 }
 
 /// Returns shortly after the host was removed. The removal of a link wakes all watchers.

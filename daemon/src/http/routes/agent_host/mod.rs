@@ -5,6 +5,7 @@ mod rows;
 
 pub(crate) use rows::ca_pin;
 
+use crate::cluster::agent_release;
 use crate::dns::{self, DnsOverrides, Protocol, QueryOrigin, RequestingAgent};
 use crate::http::agent_api::{ServerApi as _, ServiceOrCheck};
 use crate::http::context::{ApiRequest, MemberContext};
@@ -95,6 +96,21 @@ const REFUSALS_LIMIT: BodyLimit = BodyLimit { bytes_max: 4 << 20, error_advice: 
 
 const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::new(method, template, summary).permission(RequiredPermission::AgentConnection)
+}
+
+/// Counts a request of an agent as a sign of life, unless the agent is too old. Such a host has to turn critical, because the results of its
+/// checks no longer arrive, and its clients are refused. The routes of this module decide for themselves, because an upgraded agent reports
+/// its new release through them.
+pub(crate) fn admit_request(context: &MemberContext, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+    let Some(host) = request.client.agent() else { return Ok(()) };
+    let is_too_old =
+        host.was_too_old && agent_release::is_too_old(&context.cluster.consensus.state().view()?, &host.name)?;
+    if !is_too_old {
+        context.cluster.liveness.record_request_if_alive(&host.name);
+    } else if route.permission != RequiredPermission::AgentConnection {
+        return Err(too_old_error(request));
+    }
+    Ok(())
 }
 
 async fn read_permissions(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {

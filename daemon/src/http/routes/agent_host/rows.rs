@@ -53,9 +53,7 @@ struct HashedRows {
 /// Returns the rows of a host as soon as they differ from those that it has. The request counts as a heartbeat, and fails if the host turns
 /// out to be a clone. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    if request.query.uint("version")?.unwrap_or_default() < u64::from(VERSION_SERVED_MIN) {
-        return Err(super::too_old_error(request));
-    }
+    require_supported_version(request)?;
     if !request.query.has("process") {
         return rows_response(context, request, read(context, request).await?);
     }
@@ -82,6 +80,13 @@ pub(super) async fn confirm_host_not_cloned(context: &MemberContext, request: &A
             Err(ApiError::no_cluster(text))
         }
     }
+}
+
+fn require_supported_version(request: &ApiRequest<'_>) -> Result<(), ApiError> {
+    if request.query.uint("version")?.unwrap_or_default() < u64::from(VERSION_SERVED_MIN) {
+        return Err(super::too_old_error(request));
+    }
+    Ok(())
 }
 
 fn parse_agent_process(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
@@ -175,6 +180,7 @@ async fn next_heartbeat(request: &ApiRequest<'_>) {
 
 /// Writes a change of the host, and returns its rows with this change.
 pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    require_supported_version(request)?;
     let consensus = &context.cluster.consensus;
     let host = request.node_name;
     let body = upload::read(body, WRITE_LIMIT).await?;
