@@ -48,8 +48,7 @@ fn an_archive_restores_all_data_after_a_total_loss() {
     let seen = index(all[0], "later");
     cluster.nodes.iter().for_each(Node::kill9);
     cluster.nodes.iter().for_each(Node::wipe);
-    cluster.nodes.iter().for_each(Node::start);
-    cluster.wait_healthy();
+    cluster.init_and_join();
     let refused = all[0].client().request("PUT", "/v1/cluster/archive", &bytes).unwrap();
     assert_eq!(refused.status, 409, "another cluster's archive: {refused}");
     assert!(refused.text().contains("--allow-cluster-change"), "{refused}");
