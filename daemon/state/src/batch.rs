@@ -26,7 +26,7 @@ impl Store {
     pub fn batch(&self) -> Result<Batch<'_>, StateError> {
         let mut writes = Writes::begin(self)?;
         let cluster_version_at_start = version::current(&writes)?;
-        writes.history.set_version(cluster_version_at_start);
+        version::select_history_rules(&mut writes, cluster_version_at_start);
         let applied = read_applied_index(&writes.tables, &writes.txn)?;
         Ok(Batch { writes, applied, last_command_index: applied, result_bytes: 0, cluster_version_at_start })
     }

@@ -6,7 +6,6 @@ use crate::checksum::WriteTxn;
 use crate::codec::{Reader, Writer};
 use crate::fields::{Decode, Encode, encoded, fields};
 use crate::schema::{SM, Tables, sm};
-use crate::version::{VERSION_OF_AGENTS, VERSION_OF_SAFE_DEFAULTS};
 use heed::RoTxn;
 
 /// The time after which a spent unit is available again: 200 units per second.
@@ -88,12 +87,6 @@ impl HistoryState {
             oldest_change_ms: None,
             stored_budget: budget,
         })
-    }
-
-    /// Selects the rules of this cluster version.
-    pub(crate) fn set_version(&mut self, version: u32) {
-        self.is_on = version >= VERSION_OF_AGENTS;
-        self.keeps_last_value = version >= VERSION_OF_SAFE_DEFAULTS;
     }
 
     /// Sets the author of the next command.

@@ -76,6 +76,12 @@ impl LogCommand<'_> for UpgradeCluster {
     }
 }
 
+/// Lets the history follow the rules of this cluster version.
+pub(crate) fn select_history_rules(w: &mut Writes<'_>, version: u32) {
+    w.history.is_on = version >= VERSION_OF_AGENTS;
+    w.history.keeps_last_value = version >= VERSION_OF_SAFE_DEFAULTS;
+}
+
 /// Raises the version if it is lower. The outcome is whether it was lower.
 pub(crate) fn raise(w: &mut Writes<'_>, to: u32) -> Result<Outcome, StateError> {
     check_supported(to)?;
@@ -83,7 +89,7 @@ pub(crate) fn raise(w: &mut Writes<'_>, to: u32) -> Result<Outcome, StateError> 
         return Ok(Outcome::Written(false));
     }
     w.tables.at(SM).put(&mut w.txn, sm::CLUSTER_VERSION_KEY, &encoded(&to))?;
-    w.history.set_version(to);
+    select_history_rules(w, to);
     w.changes.affects_cluster_metadata = true;
     Ok(Outcome::Written(true))
 }

@@ -3,7 +3,6 @@
 //! Konsul 1.1.0 may lead such a cluster or follow in it, and it sends and expects only these sentences. This is the only place that reads them.
 
 use super::{Outcome, TxnFailure, TxnFailureCause};
-use crate::NotApplied;
 
 pub(crate) const NOT_UNDOABLE_PREFIX: &str = "nothing was changed, because the change could not be undone: ";
 pub(crate) const NOT_UNDOABLE_SUFFIX: &str = "; to do it anyway, leave out `undoable`";
@@ -13,7 +12,9 @@ impl Outcome {
     pub fn into_version_7(self) -> Outcome {
         match self {
             Outcome::Group(members) => Outcome::Group(members.into_iter().map(Outcome::into_version_7).collect()),
-            Outcome::NotUndoable(obstacle) => Outcome::Refused(NotApplied::NotUndoable(obstacle).to_string()),
+            Outcome::NotUndoable(obstacle) => {
+                Outcome::Refused(format!("{NOT_UNDOABLE_PREFIX}{obstacle}{NOT_UNDOABLE_SUFFIX}"))
+            }
             Outcome::Txn(Err(mut failures)) => {
                 failures.iter_mut().for_each(|failure| failure.cause = TxnFailureCause::Other);
                 Outcome::Txn(Err(failures))
