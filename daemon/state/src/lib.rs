@@ -54,6 +54,7 @@ mod table;
 mod times;
 mod txn;
 mod undo;
+mod upgrade;
 mod version;
 mod view;
 mod writes;
@@ -111,8 +112,9 @@ pub use store::Store;
 pub use stream_hash::StreamHash;
 pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
+pub use upgrade::UpgradeCluster;
 pub use version::{
-    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_KEY_SWITCH,
-    VERSION_OF_LINKS, VERSION_OF_SAFE_DEFAULTS, VERSION_OF_SESSIONS, VERSION_SERVED_MIN, version_features,
+    VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS,
+    VERSION_OF_SAFE_DEFAULTS, VERSION_OF_SESSIONS, VERSION_SERVED_MIN, version_features,
 };
 pub use view::{RaftPosition, View};

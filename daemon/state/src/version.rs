@@ -21,11 +21,10 @@
 //! it further, once every member supports the next one. The version is never lowered.
 
 use crate::codec::{DecodeError, Reader};
-use crate::fields::{encoded, fields};
-use crate::proposal::{LogCommand, expect_written, proposal};
+use crate::fields::encoded;
 use crate::schema::{SM, sm};
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError, View};
+use crate::{Outcome, StateError, View};
 
 /// The oldest cluster version whose log this binary applies.
 pub const VERSION_MIN: u32 = 1;
@@ -56,24 +55,6 @@ pub const VERSION_OF_SAFE_DEFAULTS: u32 = 8;
 pub fn version_features(version: u32) -> Option<&'static str> {
     (version == VERSION_OF_SAFE_DEFAULTS)
         .then_some("undo after quick writes, and checks of external hosts that stay with their service")
-}
-
-/// Raises the cluster version. From here on the log may contain commands of this version. The version is never lowered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UpgradeCluster {
-    /// The new version.
-    pub target_version: u32,
-}
-
-fields!(UpgradeCluster { target_version });
-
-// The outcome is whether the version was lower before.
-proposal!(UpgradeCluster: 18, "upgrade", expect_written -> bool, since VERSION_MIN);
-
-impl LogCommand<'_> for UpgradeCluster {
-    fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
-        raise(w, self.target_version)
-    }
 }
 
 /// Lets the history follow the rules of this cluster version.
