@@ -57,6 +57,13 @@ pub(super) async fn set(
     let Some(Maintenance { reason, end_ms }) = wanted else { return host_checks.deregister_check(&id).await.map(drop) };
     let output = end_ms.map(maintenance_output).unwrap_or_default();
     let check = match host.checks()?.pop().map(|row| row.value) {
+        // A client of the catalog has written another check with this id.
+        Some(stored)
+            if stored.status != CheckStatus::Critical || !stored.service_id.eq_ignore_ascii_case(service_id) =>
+        {
+            host_checks.deregister_check(&id).await?;
+            mark(&id, service_id, reason)
+        }
         Some(stored) if stored.output == output => return Ok(()),
         Some(stored) => stored,
         None => mark(&id, service_id, reason),

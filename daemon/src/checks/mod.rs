@@ -373,7 +373,8 @@ impl HostChecks {
         part.check_ids.extend(definition.checks.iter().map(|check| check.id.clone()));
         let _shared = self.shared.registration_lock.read().await;
         let host = self.wait_until_host_registered(&part).await?;
-        let service = Some(registration::service(definition, &host)?);
+        let files = self.shared.definitions.borrow().clone();
+        let service = Some(registration::service(definition, &host, files.as_deref())?);
         let known = CatalogChecks::of(&host)?;
         let marked = registration::marked_checks(definition, &known);
         let jobs = ChecksWithEncodedJobs::of(&marked);
@@ -430,7 +431,7 @@ impl HostChecks {
         let check_ids = checks.iter().map(|check| check.id.clone()).collect();
         let host = self.selected_rows(&RowSelection { service_ids, check_ids }).await?;
         if let Some(service) = service {
-            registration::service(service, &host)?;
+            registration::service(service, &host, self.shared.definitions.borrow().as_deref())?;
         }
         registration::checks(&ChecksWithEncodedJobs::of(checks), &CatalogChecks::of(&host)?).map(drop)
     }

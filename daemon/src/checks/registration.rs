@@ -2,15 +2,22 @@
 
 use super::ChecksError;
 use super::definition::{CheckDefinition, Job, ServiceDefinition};
-use super::definition_files::lowercase_id;
+use super::definition_files::{Definitions, lowercase_id};
 use super::file_rows::{check_to_write, is_check_of_file, service_to_write};
-use super::rows::{CatalogChecks, ChecksWithEncodedJobs, is_maintenance, service_row};
+use super::rows::{CatalogChecks, ChecksWithEncodedJobs, is_id_of_mark, is_maintenance, service_row};
 use konsul_state::{Check, HostRows, RegistrationOrigin, Service};
 
-/// Returns the row of a service that a client registers.
-pub(super) fn service<'r>(definition: &'r ServiceDefinition, host: &'r HostRows) -> Result<Service<'r>, ChecksError> {
+/// Returns the row of a service that a client registers. A file's definition also counts while a client has deregistered its service.
+pub(super) fn service<'r>(
+    definition: &'r ServiceDefinition,
+    host: &'r HostRows,
+    files: Option<&'r Definitions>,
+) -> Result<Service<'r>, ChecksError> {
     let wanted = service_row(definition, RegistrationOrigin::Agent);
-    match host.services()?.into_iter().map(|row| row.value).find(|stored| stored.id.eq_ignore_ascii_case(wanted.id)) {
+    let stored =
+        host.services()?.into_iter().map(|row| row.value).find(|stored| stored.id.eq_ignore_ascii_case(wanted.id));
+    let in_file = files.and_then(|files| files.services.get(&lowercase_id(wanted.id)));
+    match stored.or(in_file.map(|definition| service_row(definition, RegistrationOrigin::ConfigFile))) {
         None => Ok(wanted),
         Some(stored) if stored.origin == RegistrationOrigin::Cluster => {
             Err(ChecksError::ReservedId { id: definition.id.clone() })
@@ -34,10 +41,11 @@ pub(super) fn checks<'r>(
     known: &CatalogChecks<'r>,
 ) -> Result<Vec<Check<'r>>, ChecksError> {
     let row_to_write = |wanted: Check<'r>| {
-        let Some(stored) = known.get(wanted.id) else { return Ok(wanted) };
-        if stored.origin == RegistrationOrigin::Cluster {
+        let stored = known.get(wanted.id);
+        if is_id_of_mark(wanted.id) || stored.is_some_and(|stored| stored.origin == RegistrationOrigin::Cluster) {
             return Err(ChecksError::ReservedId { id: wanted.id.to_owned() });
         }
+        let Some(stored) = stored else { return Ok(wanted) };
         stored.require_service(wanted.service_id)?;
         Ok(check_to_write(wanted, stored)?)
     };

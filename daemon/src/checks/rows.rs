@@ -2,13 +2,19 @@
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::lowercase_id;
-use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, is_maintenance_check};
+use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, SHUTDOWN_CHECK_ID, is_maintenance_check};
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Locality, RegistrationOrigin, Service};
 use std::collections::BTreeMap;
 
 /// The check that an agent has while it observes faults of its own. Its name completes a sentence about the host, and its output has the
 /// causes.
 pub(crate) const LOCAL_FAULTS_CHECK_ID: &str = "_local_faults";
+
+/// Returns whether a host sets the check with this id for itself, so that no definition may have it.
+pub(super) fn is_id_of_mark(id: &str) -> bool {
+    let id = lowercase_id(id);
+    is_maintenance_check(&id) || [LOCAL_FAULTS_CHECK_ID, SHUTDOWN_CHECK_ID, DEFINITION_ERRORS_CHECK_ID].contains(&&*id)
+}
 
 /// Returns whether this check says that its host or its service is in maintenance.
 pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {

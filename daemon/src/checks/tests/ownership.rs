@@ -13,6 +13,32 @@ fn owners(state: &TestCatalog) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn a_registration_cannot_take_the_id_of_a_mark_of_the_host() {
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
+    for id in ["_node_maintenance", "_Service_Maintenance:web", "_shutdown", "_local_faults"] {
+        let api = service(&format!(r#"{{"Name":"api","Check":{{"CheckID":"{id}","TTL":"1h"}}}}"#));
+        let refused = running.agent.register_service(&api, false).await;
+        assert!(matches!(refused, Err(ChecksError::ReservedId { .. })), "{id}: {refused:?}");
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_deregistered_service_of_a_file_cannot_be_registered_with_other_values() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("web.json"), r#"{"service":{"name":"web","port":80,"check":{"ttl":"1h"}}}"#)
+        .unwrap();
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
+    until("the file is registered", || state.status("service:web").is_some()).await;
+    running.agent.deregister_service("web").await.unwrap();
+    let refused = running.agent.register_service(&service(r#"{"Name":"web","Port":81}"#), false).await;
+    assert!(matches!(refused, Err(ChecksError::DefinedByFile(_))), "{refused:?}");
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn a_registration_cannot_take_the_check_of_another_service_or_of_the_host() {
     let state = TestCatalog::with_host();
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
