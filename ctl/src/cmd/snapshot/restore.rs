@@ -430,7 +430,7 @@ async fn restore_acl(
 
 fn describe_acl_restore(response: &AclRestoreResponse) -> String {
     if response.restored.is_empty() {
-        return "The cluster has them as in the archive; nothing was changed".to_owned();
+        return "Nothing was changed: the cluster has these objects. A tenant that exists keeps its present clients and keys".to_owned();
     }
     let objects = summary::list_acl_objects(&response.restored);
     if response.dry_run {
