@@ -79,8 +79,8 @@ fn expected(old: &[String], text: &str) -> Vec<String> {
 
 fn check(node: &Node, case: &Case) {
     let set = |(key, value): (&&str, &Vec<u8>)| json!({ "op": "set", "key": key, "value": STANDARD.encode(value) });
-    let ops: Vec<Value> =
-        [json!({ "op": "delete-tree", "prefix": "" })].into_iter().chain(case.state.iter().map(set)).collect();
+    assert_eq!(send_as(node, "", "DELETE /v1/kv/?recurse", "").status, 200);
+    let ops: Vec<Value> = case.state.iter().map(set).collect();
     assert_eq!(send_as(node, "", "PUT /v1/batch", &json!({ "ops": ops }).to_string()).status, 200);
     let dir = tempfile::tempdir().unwrap();
     case.files.iter().for_each(|(name, content)| write(dir.path(), &format!("kv/{name}"), content));

@@ -64,7 +64,7 @@ impl<'b> Object<'b> for BatchOpBody<'b> {
         list.schema_only_enum_field("op", &mut self.op, &ops, "What the write does.");
         list.field("key", &mut self.key, "The key; every write but `delete-tree` has one.");
         list.field("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
-        list.field("value", &mut self.value, "The value, for `set` and `cas`.");
+        list.field("value", &mut self.value, "The value, which `set` and `cas` need.");
         list.field("flags", &mut self.flags, "A number that is stored with the value.");
         list.field("index", &mut self.index, "The ModifyIndex that `cas` and `delete-cas` compare with.");
         list.require(&["op"]);
@@ -74,12 +74,13 @@ impl<'b> Object<'b> for BatchOpBody<'b> {
 impl BatchOpBody<'_> {
     /// Returns the write, or `None` if its fields are not those of its `op`.
     fn to_kv_write(&self) -> Option<KvWrite<'_>> {
-        let value = self.value.as_deref().unwrap_or_default();
         let flags = self.flags.unwrap_or_default();
         let has_value_or_flags = self.value.is_some() || self.flags.is_some();
         match (&*self.op, self.key.as_deref(), self.prefix.as_deref(), self.index) {
-            (b"set", Some(key), None, None) => Some(KvWrite::Set { key, value, flags }),
-            (b"cas", Some(key), None, Some(index)) => Some(KvWrite::Cas { key, value, flags, index }),
+            (b"set", Some(key), None, None) => Some(KvWrite::Set { key, value: self.value.as_deref()?, flags }),
+            (b"cas", Some(key), None, Some(index)) => {
+                Some(KvWrite::Cas { key, value: self.value.as_deref()?, flags, index })
+            }
             // The remaining operations are deletions, which take neither a value nor flags.
             _ if has_value_or_flags => None,
             (b"delete", Some(key), None, None) => Some(KvWrite::Delete { key }),
@@ -169,8 +170,8 @@ fn validate_writes<'b>(
         let bad = |why: &str| ApiError::bad_request(format!("batch: operation {n}: {why}"));
         let write = op.to_kv_write().ok_or_else(|| bad(OP_FIELDS_HELP))?;
         let key = op.key.as_deref().or(op.prefix.as_deref()).unwrap_or_default();
-        if key.is_empty() && op.prefix.is_none() {
-            return Err(bad("Missing key name"));
+        if key.is_empty() {
+            return Err(bad(if op.prefix.is_some() { EMPTY_PREFIX_HELP } else { "Missing key name" }));
         }
         if let Some(text) = kv::key_length_error(key) {
             return Err(bad(&text));
@@ -184,6 +185,8 @@ fn validate_writes<'b>(
     }
     Ok(writes)
 }
+
+const EMPTY_PREFIX_HELP: &str = "the prefix is empty; to delete all keys, use `DELETE /v1/kv/?recurse`";
 
 /// Explains which fields a write has.
 const OP_FIELDS_HELP: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
@@ -199,8 +202,11 @@ mod tests {
             let ops: Vec<BatchOpBody<'_>> = object::parse_body(text.as_bytes()).unwrap();
             validate_writes(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))
         };
-        let writes = error(r#"[{"op":"set","key":"a","value":"b25l"},{"op":"delete-tree","prefix":""}]"#);
+        let writes = error(r#"[{"op":"set","key":"a","value":"b25l"},{"op":"delete-tree","prefix":"b"}]"#);
         assert!(writes.starts_with("[Set {") && writes.contains("DeleteTree"), "{writes}");
+        assert!(error(r#"[{"op":"delete-tree","prefix":""}]"#).contains("the prefix is empty"));
+        assert!(error(r#"[{"op":"set","key":"a"}]"#).contains("`set` has a key, a value"));
+        assert!(error(r#"[{"op":"set","key":"a","value":""}]"#).starts_with("[Set {"));
         assert_eq!(error(r#"[{"op":"delete","key":""}]"#), "batch: operation 0: Missing key name");
         assert!(error(r#"[{"op":"set","key":"a","value":"b25lMQ=="}]"#).contains("value of 4 bytes, at most 3"));
         for wrong in

@@ -151,6 +151,12 @@ fn lock_params(query: &QueryString<'_>) -> Result<Option<LockParams>, ApiError> 
 async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
     let key = request.path_suffix;
     request.query.check_exclusive(&["recurse", "cas"])?;
+    // A client that sends one of these expects it to limit the deletion.
+    for name in [SEPARATOR.name, ACQUIRE.name, RELEASE.name] {
+        if request.query.first(name).is_some_and(|value| !value.is_empty()) {
+            return Err(ApiError::bad_request(format!("a deletion does not support `{name}`")));
+        }
+    }
     let recurse = request.query.has("recurse");
     check_key(key, recurse)?;
     let cas = request.query.uint("cas")?;
