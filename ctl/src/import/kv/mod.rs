@@ -128,9 +128,9 @@ impl<R: Read> EntryReader<R> {
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         let n = self.source.read(&mut self.chunk).context("read the entries")?;
         if n > 0 {
-            self.object_reader.push(decoder.push(&self.chunk[..n])?.as_bytes());
+            self.object_reader.push(decoder.push(&self.chunk[..n]).context(FORMAT_HINT)?.as_bytes());
         } else if let Some(decoder) = self.decoder.take() {
-            self.object_reader.push(decoder.finish(&[])?.as_bytes());
+            self.object_reader.push(decoder.finish(&[]).context(FORMAT_HINT)?.as_bytes());
         }
         Ok(true)
     }
