@@ -76,6 +76,11 @@ pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Resu
                 }
                 earlier_survey = Some(survey);
             }
+            None if run.dry_run => {
+                return Err(precondition_error(
+                    "the node of this host runs, but did not report its status; name its address with --server, or stop it first",
+                ));
+            }
             None => {
                 output.note("Note: the node of this host did not report its status, so it is stopped to read its data")
             }
@@ -93,7 +98,7 @@ pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Resu
         Err(error) => return Err(halted.restart_after_error(error)),
     };
     if run.dry_run {
-        return halted.restart_if_was_running().map(|()| Exit::Done);
+        return Ok(Exit::Done);
     }
     complete_recovery(work, &run.node, halted, context).await
 }

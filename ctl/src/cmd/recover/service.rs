@@ -90,7 +90,7 @@ impl StoppedService<'_> {
     }
 
     /// Starts the node again if it ran before.
-    pub(super) fn restart_if_was_running(self) -> anyhow::Result<()> {
+    fn restart_if_was_running(self) -> anyhow::Result<()> {
         if self.was_running && !run_user_command(self.start_command, self.output)? {
             let text = format!("this command did not start the node again: {}", self.start_command);
             return Err(ExitError::with_code(Exit::PartlyDone, text));
