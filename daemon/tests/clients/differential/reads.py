@@ -52,7 +52,9 @@ def expression(dice: Dice, terms: tuple[str, ...]) -> str:
 def consistency(dice: Dice, path: str) -> str:
     """Returns parameters that can follow this path."""
     usual = ["", "", "", "&stale", "&consistent", "&index=1&wait=1ms"]
-    return ("" if "?" in path else "?") + dice.pick(usual, "&stale&consistent", "&index=x", "&wait=1", "&max_stale=1h", "&stale=false&consistent")
+    return ("" if "?" in path else "?") + dice.pick(
+        usual, "&stale&consistent", "&index=x", "&wait=1", "&max_stale=1h", "&stale=false&consistent"
+    )
 
 
 def catalog(dice: Dice, node: str) -> Request:
