@@ -22,8 +22,12 @@ pub(crate) fn current_user_name() -> String {
 
 /// Checks that the file can be read. `remedy` is the alternative to running this program as the file's owner.
 pub(crate) fn require_readable(file: &Path, remedy: &str) -> anyhow::Result<()> {
-    if access(file, Access::READ_OK).is_ok() {
-        return Ok(());
+    match access(file, Access::READ_OK) {
+        Ok(()) => return Ok(()),
+        Err(rustix::io::Errno::NOENT) => {
+            return Err(precondition_error(format!("{} does not exist; {remedy}", file.display())));
+        }
+        Err(_) => {}
     }
     Err(precondition_error(format!(
         "{} cannot be read by {}; run this as its owner, or {remedy}",
