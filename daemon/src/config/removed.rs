@@ -4,7 +4,7 @@ use super::keys;
 
 /// The path of each removed key, and what applies instead.
 const REMOVED_KEYS: [(&str, &str); 2] = [
-    ("storage.state_dir", "the state is in the data directory, so delete the other directory too"),
+    ("storage.state_dir", "the state is in the data directory. Delete the other one after `upgrade finalize`"),
     ("storage.log_prealloc_step", "`storage.log_prealloc` alone sets the size of the log's files"),
 ];
 

@@ -223,8 +223,10 @@ impl WaitingNode {
     pub(crate) fn non_member_reason(&self) -> String {
         let activity = self.init_or_join.activity();
         if activity.has_joined {
-            return "this node has joined its cluster and still receives the state; retry later, or use another node"
-                .to_owned();
+            return format!(
+                "this node does not answer yet: {}; retry later, or use another node",
+                activity.description
+            );
         }
         let activity = activity.description;
         match self.membership_wait_max {
