@@ -525,11 +525,13 @@ fn a_restore_needs_space_for_one_more_copy_of_the_keys_and_is_refused_without_it
     }
     let disk = Disk::PerNode(|home| {
         mount::small_tmpfs(home);
-        mount::grow_tmpfs(home);
+        mount::grow_tmpfs(home, 192);
     });
     let cluster = Cluster::with(Options { nodes: 3, disk, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
-    // A disk has space for these keys, their restore and the reserve, but not for a second restore beside more keys.
+    // This node also has to verify the archive.
+    mount::grow_tmpfs(node.data_dir.parent().unwrap(), 512);
+    // The others have space for these keys, their restore and the reserve, but not for a second restore beside more keys.
     for n in 0..68 {
         assert!(node.client().put(&format!("big/{n}"), "", &VALUE).unwrap().is_true());
     }

@@ -36,9 +36,9 @@ pub(crate) fn small_tmpfs(dir: &Path) {
     run("mount", &["-t", "tmpfs", "-o", "size=96m", "tmpfs", text(dir)]).unwrap();
 }
 
-/// Doubles the size of such a file system.
-pub(crate) fn grow_tmpfs(dir: &Path) {
-    run("mount", &["-o", "remount,size=192m", text(dir)]).unwrap();
+/// Enlarges such a file system to this size.
+pub(crate) fn grow_tmpfs(dir: &Path, mib: u64) {
+    run("mount", &["-o", &format!("remount,size={mib}m"), text(dir)]).unwrap();
 }
 
 /// Mounts a file system in memory that allows only few files.

@@ -514,7 +514,7 @@ fn membership(ctl: &Ctl, cluster: &Cluster) {
 
 #[test]
 fn every_command_works_on_a_follower() {
-    let cluster = three_voters("");
+    let cluster = Cluster::start_static(3);
     let ctl = Ctl::new();
     let follower = &cluster.nodes[cluster.followers()[0]];
     keys(&ctl, follower.http);

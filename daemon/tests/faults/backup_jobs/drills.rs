@@ -45,7 +45,7 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
     let of_production = files_of_epoch(&production, 0, "");
     assert_eq!(remove(&drill, 0), Some(3), "its own epoch has no archive yet");
     run_jobs(&drill, 4);
-    production.run_ok("snapshot restore TO --yes");
+    production.run_ok("snapshot restore TO --yes --no-backup");
     assert_eq!(production.run_ok("kv get day").trim_end(), "1", "the drill has saved last, with the day 3");
     assert_eq!(files_of_epoch(&production, 0, ""), of_production);
     assert_eq!(files_of_epoch(&drill, epoch, ".kbs").len(), 2);
