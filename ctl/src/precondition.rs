@@ -112,7 +112,7 @@ mod tests {
         );
         assert!(text(require_free_space(dir.path(), u64::MAX, "--to")).contains("MiB are free in"));
         require_free_space(dir.path(), 0, "--to").expect("there is room");
-        assert!(text(require_readable(&missing, "name another")).ends_with("run this as its owner, or name another"));
+        assert!(text(require_readable(&missing, "name another")).ends_with("does not exist; name another"));
         assert!(text(require_program("no-such-program", "package", "does it")).ends_with("apt-get install package"));
         require_program("sh", "dash", "runs commands").expect("every host has it");
     }

@@ -47,7 +47,7 @@ says() { # exit code, text
   script restore --cluster 00000000-0000-0000-0000-000000000000 "$kept"
   says 3 "nothing was changed"
   script restore --cluster "$(cluster_id)" "$kept/none.kbs"
-  says 3 "cannot be read"
+  says 3 "does not exist"
 }
 
 @test "an unreachable server is reported with its remedy" {
