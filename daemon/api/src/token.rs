@@ -317,7 +317,7 @@ fn checksum_of(covered: &str) -> String {
 fn to_base32(bytes: &[u8]) -> String {
     debug_assert!(bytes.len().is_multiple_of(5), "{} bytes", bytes.len());
     let mut text = String::with_capacity(bytes.len() / 5 * 8);
-    for five in bytes.chunks_exact(5) {
+    for five in bytes.as_chunks::<5>().0 {
         let bits = five.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
         for shift in (0..8).rev().map(|n| n * 5) {
             let digit = usize::try_from(bits >> shift & 31).expect("five bits");
@@ -333,7 +333,7 @@ fn from_base32(text: &str) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = Vec::with_capacity(text.len() / 8 * 5);
-    for eight in text.as_bytes().chunks_exact(8) {
+    for eight in text.as_bytes().as_chunks::<8>().0 {
         let mut bits = 0u64;
         for char in eight {
             let digit = BASE32_ALPHABET.iter().position(|c| c == char)?;

@@ -49,7 +49,7 @@ pub(crate) fn prefill_and_verify<F: DiskFile>(file: &F, range: Range<u64>) -> io
 /// written: to write it once more costs little.
 pub(crate) fn prefilled_end_offset(content: &[u8], from: u64) -> u64 {
     let first = to_usize(from).next_multiple_of(BLOCK_BYTES);
-    let blocks = content.get(first..).unwrap_or_default().chunks_exact(BLOCK_BYTES);
+    let blocks = content.get(first..).unwrap_or_default().as_chunks::<BLOCK_BYTES>().0.iter();
     let filled = blocks.take_while(|block| block[BLOCK_BYTES - SECTOR_BYTES..].iter().any(|byte| *byte != 0)).count();
     to_u64(first + filled * BLOCK_BYTES)
 }

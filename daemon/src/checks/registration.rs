@@ -17,7 +17,7 @@ pub(super) fn service<'r>(
     let stored =
         host.services()?.into_iter().map(|row| row.value).find(|stored| stored.id.eq_ignore_ascii_case(wanted.id));
     let in_file = files.and_then(|files| files.services.get(&lowercase_id(wanted.id)));
-    match stored.or(in_file.map(|definition| service_row(definition, RegistrationOrigin::ConfigFile))) {
+    match stored.or_else(|| in_file.map(|definition| service_row(definition, RegistrationOrigin::ConfigFile))) {
         None => Ok(wanted),
         Some(stored) if stored.origin == RegistrationOrigin::Cluster => {
             Err(ChecksError::ReservedId { id: definition.id.clone() })

@@ -434,8 +434,8 @@ impl<'p> MessageWriter<'p> {
         header[2..4].copy_from_slice(&[first, second]);
         // The low byte of the number of questions.
         header[5] = 1;
-        for (count, place) in section_counts.iter().zip(header[6..].chunks_exact_mut(2)) {
-            place.copy_from_slice(&count.to_be_bytes());
+        for (count, place) in section_counts.iter().zip(header[6..].as_chunks_mut::<2>().0) {
+            *place = count.to_be_bytes();
         }
     }
 }

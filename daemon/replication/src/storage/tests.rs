@@ -86,6 +86,6 @@ fn a_quarantine_empties_the_directory_of_the_state_and_keeps_it() {
     }
     fs::write(config.state_dir().join("TRUST"), "").unwrap();
     Storage::quarantine(&config, "aside").unwrap();
-    let left: Vec<_> = fs::read_dir(&config.state_dir()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(config.state_dir()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left, ["lost+found"]);
 }

@@ -86,7 +86,7 @@ pub(super) async fn run(
         }
         Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
         Ok(Ok(ProbeResponse { status, output, is_complete, .. })) => {
-            let is_expected = probe.expected_status.map_or(status.is_success(), |expected| status == expected);
+            let is_expected = probe.expected_status.map_or_else(|| status.is_success(), |expected| status == expected);
             let check_status = if !is_complete {
                 CheckStatus::Critical
             } else if is_expected {

@@ -57,7 +57,6 @@ impl Exchange {
             acl_version,
             link_grant: LinkGrant::from_headers(headers),
             has_only_drained: headers.contains_key(ONLY_DRAINED_HEADER),
-            ..UpstreamReply::default()
         })
     }
 }

@@ -442,7 +442,7 @@ fn hex(bytes: &[u8]) -> String {
 
 fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u32> = text.chars().map(|c| c.to_digit(16).unwrap()).collect();
-    digits.chunks_exact(2).map(|pair| u8::try_from(16 * pair[0] + pair[1]).unwrap()).collect()
+    digits.as_chunks::<2>().0.iter().map(|pair| u8::try_from(16 * pair[0] + pair[1]).unwrap()).collect()
 }
 
 #[test]
