@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from frame.cluster import ROOT
 
@@ -153,7 +154,7 @@ def hidden_object(d: Difference) -> object:
 # Parameters that Consul ignores
 
 
-def operations(d: Difference) -> list[tuple[str, dict]]:
+def operations(d: Difference) -> list[tuple[str, dict[str, Any]]]:
     """Returns the kind and the fields of each operation, if this is the response to a transaction."""
     return [member for element in d.request.body for member in element.items()] if d.request.path == "txn" else []
 
