@@ -409,7 +409,7 @@ async fn file_defined_checks_are_restored_when_their_service_is_registered_again
             running.agent.deregister_service(service_id).await.unwrap();
             running.agent.refresh_running_checks(None).await;
             assert!(!has(check), "{check}, round {round}: a service that a client deregisters stays away");
-            let text = format!(r#"{{"Name":"{service_id}","Port":1}}"#);
+            let text = format!(r#"{{"Name":"{service_id}"}}"#);
             running.agent.register_service(&service(&text), true).await.unwrap();
             until(&format!("{check} comes back in round {round}"), || has(check)).await;
         }
