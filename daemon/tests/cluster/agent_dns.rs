@@ -26,6 +26,8 @@ fn wait_cached(host: &Node, server: &Node) {
 fn an_agent_answers_repeated_dns_queries_from_a_cache_that_tracks_changes() {
     let cluster = agents(1, 2);
     let [server, agent, other] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    // Each agent sends one query of its own, to find out the release of its servers.
+    wait_until("both agents have asked", || ensure(forwarded_queries(server)? >= 2.0, "not yet"));
     for address in ["10.7.7.7", "10.7.7.8"] {
         register(other, &json!({ "Name": "web", "Address": address }));
         wait_addresses(agent, &[address]);
