@@ -53,6 +53,7 @@ fn assert_single_node_opens(commit: &str) {
     let cluster = Cluster::prepare(Options { nodes: 1, formation, ..Options::default() });
     let node = &cluster.nodes[0];
     install_data(commit, "own", node);
+    node.replace_in_config("name = \"n1\"", "name = \"own1\"");
     let keys = released_keys(commit, "own-kv.json", &cluster);
     node.start();
     assert_serves(node, &keys);

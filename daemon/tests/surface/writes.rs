@@ -1,9 +1,8 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
 use crate::support::datacenters::ignores_datacenter;
-use crate::support::{Cluster, Node, wait_until};
+use crate::support::{Cluster, Node, Options, wait_until};
 use crate::surface::client::{self, Address, RawResponse, Request};
-use crate::surface::three_voters;
 use konsul_api::cluster::{ClusterStatus, Role};
 use konsuld::http::{Method, ROUTES, RequestBody, Route, WritesState};
 use std::net::SocketAddr;
@@ -286,7 +285,7 @@ fn check_all(cluster: &Cluster, usual: FollowerMode) {
 
 /// Runs the checks with the first leader and with the next one.
 fn check(http: &'static str, usual: FollowerMode) {
-    let cluster = three_voters(http);
+    let cluster = Cluster::with(Options { nodes: 3, http, ..Options::static_peers() });
     let first = cluster.leader();
     check_all(&cluster, usual);
     let next = &cluster.nodes[cluster.followers()[0]].name;
