@@ -6,13 +6,10 @@ use serde_json::{Value, json};
 const MANUAL: &str = include_str!("../../docs/compatibility.md");
 
 /// Each row has a request, a parameter, a value that is refused, and one that means nothing.
-const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 12] = [
+const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 9] = [
     ("GET query/web/execute", "connect", "true", "false"),
     ("PUT agent/force-leave/none", "wan", "1", "false"),
     ("PUT agent/join/n1", "wan", "1", "false"),
-    ("GET event/list", "node", "none", ""),
-    ("GET event/list", "service", "none", ""),
-    ("GET event/list", "tag", "none", ""),
     ("GET health/service/web", "passing", "yes", "false"),
     ("GET acl/tokens", "authmethod-ns", "team", "default"),
     ("GET agent/members", "segment", "alpha", "_all"),
@@ -47,7 +44,10 @@ const REFUSED_FIELDS: [(&str, &str, &str, &str); 21] = [
 ];
 
 /// Each row has a request, a parameter without an effect, and a value.
-const IGNORED_PARAMETERS: [(&str, &str, &str); 3] = [
+const IGNORED_PARAMETERS: [(&str, &str, &str); 6] = [
+    ("GET event/list", "node", "none"),
+    ("GET event/list", "service", "none"),
+    ("GET event/list", "tag", "none"),
     ("GET health/service/web", "merge-central-config", ""),
     ("GET acl/policies", "stale", ""),
     ("PUT agent/force-leave/none", "prune", "1"),

@@ -30,7 +30,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .permission(RequiredPermission::Read(Resource::Event))
         .read_params(ReadParamSupport::Blocking)
         .params(&[NAME_FILTER, DC, PRETTY])
-        .handler(Handler::StateQuery(|request| Ok(Arc::new(EventListQuery::from_request(request)?)))),
+        .handler(Handler::StateQuery(|request| Ok(Arc::new(EventListQuery::from_request(request))))),
 ];
 
 const NAME_IN_PATH: Param = Param::new("name", "Name of the event.");
@@ -95,19 +95,13 @@ struct EventListQuery {
 }
 
 impl EventListQuery {
-    fn from_request(request: &ApiRequest<'_>) -> Result<EventListQuery, ApiError> {
-        let filters = [NODE_FILTER.name, SERVICE_FILTER.name, TAG_FILTER.name];
-        if let Some(filter) = filters.into_iter().find(|filter| request.query.non_empty(filter).is_some()) {
-            return Err(ApiError::bad_request(format!(
-                "{filter} applies when an event is fired; a list has the events for the answering host, so leave it out"
-            )));
-        }
+    fn from_request(request: &ApiRequest<'_>) -> EventListQuery {
         let name = request.query.non_empty("name").map(String::from_utf8_lossy);
-        Ok(EventListQuery {
+        EventListQuery {
             name: name.map(Cow::into_owned),
             host: request.node_name.to_owned(),
             pretty: request.wants_pretty(),
-        })
+        }
     }
 
     /// The index is that of the newest event in the list.
