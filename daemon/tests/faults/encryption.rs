@@ -64,8 +64,8 @@ fn a_plaintext_cluster_becomes_encrypted_by_rolling_restarts_without_a_failed_re
         storm.wait_progress(20);
         wait_encryption(cluster, "TLS 1.3");
     });
-    for at in 0..3 {
-        assert!(!accepts_plaintext(rpc(at)), "{} requires encryption", cluster.nodes[at].name);
+    for (at, node) in cluster.nodes.iter().enumerate().take(3) {
+        assert!(!accepts_plaintext(rpc(at)), "{} requires encryption", node.name);
     }
     storm.wait_progress(100);
     let written = storm.finish();
