@@ -140,10 +140,10 @@ fn no_index_goes_back_for_a_hundred_watchers_while_an_archive_is_restored() {
             })
             .collect();
         let mut highest = 0;
-        for (round, node) in cluster.nodes.iter().enumerate() {
+        for (round, restoring) in cluster.nodes.iter().enumerate() {
             put(node, "watched/0", &format!("new {round}"));
             put(node, "watched/later", "soon gone");
-            let restored = restore(node, "", &bytes);
+            let restored = restore(restoring, "", &bytes);
             assert!(restored.index > highest && restored.index > restored.archive.index, "{restored:?}");
             highest = restored.index;
         }
