@@ -1,6 +1,6 @@
 //! The data directories that a release of each cluster version wrote.
 //!
-//! `released_data/COMMIT.tar.zst` has a stopped single node with its own CA in `own`, and three stopped servers with a list of peers in `n1` to
+//! `released_data/COMMIT.tar.zst` has, up to version 4, a stopped single node with its own CA in `own`, and always three stopped servers in `n1` to
 //! `n3`. `own-kv.json` and `three-kv.json` are their responses to `GET /v1/kv/?recurse`. The certificates of the older single nodes have
 //! expired. To add a release, run its konsuld in these two ways, stop it with SIGTERM, and pack the directories without `ballast`:
 //! `tar --sparse --sort=name --owner=0 --group=0 --mtime=@0 -c * | zstd -19`.
@@ -104,15 +104,15 @@ fn data_of_version_4_opens_with_all_keys() {
 
 #[test]
 fn data_of_version_5_opens_with_all_keys() {
-    assert_data_opens("f48de71");
+    assert_three_servers_open("f48de71");
 }
 
 #[test]
 fn data_of_version_6_opens_with_all_keys() {
-    assert_data_opens("cb74c61");
+    assert_three_servers_open("cb74c61");
 }
 
 #[test]
 fn data_of_version_7_opens_with_all_keys() {
-    assert_data_opens("23b1fd5");
+    assert_three_servers_open("23b1fd5");
 }
