@@ -15,7 +15,7 @@
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
 //! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
 //! version 7 a restore switches two tables of keys instead of copying one. Since version 8 the history keeps the value before the
-//! last write, and a check cannot move to another service.
+//! last write, a check cannot move to another service, and the commit of a restore ends the sessions that hold keys.
 //!
 //! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
 //! it further, once every member supports the next one. The version is never lowered.
@@ -54,7 +54,8 @@ pub const VERSION_OF_SAFE_DEFAULTS: u32 = 8;
 /// Describes what an operator gains by raising the cluster to this version; `None`: no operator does that, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     (version == VERSION_OF_SAFE_DEFAULTS)
-        .then_some("undo after quick writes, and checks of external hosts that stay with their service")
+        .then_some("undo after quick writes, restores that end every lock with its session, and checks of external hosts that stay \
+         with their service")
 }
 
 /// Lets the history follow the rules of this cluster version.

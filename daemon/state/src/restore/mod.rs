@@ -14,10 +14,10 @@ use crate::kv::{self, tombstone};
 use crate::proposal::{LogCommand, TAG_GROUP, encoded_command};
 use crate::schema::{KEYS_BY_SESSION, KV, SM, STAGED, sm};
 use crate::table::TableId;
-use crate::version::{self, VERSION_OF_KEY_SWITCH};
+use crate::version::{self, VERSION_OF_KEY_SWITCH, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{
-    AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock,
+    AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock, session,
 };
 
 /// Roughly what a written or copied entry has more than a staged one: a longer head, and the stamp for the history.
@@ -45,6 +45,7 @@ pub enum Restore<'a> {
     Stage { id: [u8; 16], entries: Vec<StagedEntry<'a>> },
     /// Replaces the content with the staged entries, if exactly `entries` were staged under `id`.
     /// Every entry gets the log index of this command as its modify index, so no index ever decreases.
+    /// Since cluster version 8, it also ends the sessions that hold keys.
     Commit { id: [u8; 16], entries: u64 },
     /// Commits, and adds a row to the audit if that succeeds, so that no crash can separate the two. The row gets the time of this step.
     AuditedCommit { id: [u8; 16], entries: u64, event: AuditEvent<'a> },
@@ -159,8 +160,9 @@ impl View {
     }
 }
 
-/// Ends the sessions that hold keys, and then takes a step of the restore, in one log entry. With two entries, other sessions could lock the
-/// released keys in between, and would lose them unnoticed. The outcome is that of the step.
+/// Ends these sessions, and then takes a step of the restore, in one log entry. The outcome is that of the step.
+///
+/// This is how a commit ends the sessions that hold keys before cluster version 8. It misses a lock that is acquired after the sessions were read.
 #[derive(Debug, Clone, Copy)]
 pub struct EndSessionsAndRestore<'a> {
     /// The sessions.
@@ -276,6 +278,10 @@ fn commit(w: &mut Writes<'_>, index: Index, id: [u8; 16], entries: u64) -> Resul
         let why =
             format!("{staged} entries are staged, but the archive has {entries}: nothing was restored; start again");
         return Ok(Outcome::Refused(why));
+    }
+    if version::current(w)? >= VERSION_OF_SAFE_DEFAULTS {
+        // Their clients notice that, and no other session gets these keys within the lock delay.
+        session::end_lock_holders(w, index)?;
     }
     if switch::is_staging(w)? {
         switch::switch_tables(w, index, id)?;

@@ -69,6 +69,29 @@ pub(crate) fn end_sessions_of_node(w: &mut Writes<'_>, index: Index, node: &str)
     Ok(())
 }
 
+/// Ends every session that holds a key.
+pub(crate) fn end_lock_holders(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
+    for id in lock_holders(&w.tables, &w.txn)? {
+        end(w, index, id, SessionEndReason::DestroyedByClient)?;
+    }
+    Ok(())
+}
+
+/// Returns the sessions that hold a key, ordered by id.
+pub(super) fn lock_holders(tables: &Tables, txn: &RoTxn<'_>) -> Result<Vec<[u8; 16]>, StateError> {
+    let mut ids = Vec::new();
+    for record in tables.at(KEYS_BY_SESSION).scan_prefix(txn, &[])? {
+        let Some((id, key)) = record?.0.split_first_chunk::<16>() else {
+            return Err(KEYS_BY_SESSION.damaged(DecodeError::Invalid { what: "session id" }));
+        };
+        // The session may have lost the lock on this key since.
+        if ids.last() != Some(id) && kv::get(tables, txn, key)?.is_some_and(|(head, _)| head.session == Some(*id)) {
+            ids.push(*id);
+        }
+    }
+    Ok(ids)
+}
+
 /// Returns the ids of the sessions that are listed under a prefix.
 pub(super) fn dependent_sessions(
     tables: &Tables,

@@ -6,7 +6,7 @@
 mod end;
 mod record;
 
-pub(crate) use end::{end, end_sessions_of_check, end_sessions_of_node};
+pub(crate) use end::{end, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
 pub use record::{Session, SessionBehavior};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};
@@ -181,6 +181,11 @@ impl View {
             }
         }
         Ok(held)
+    }
+
+    /// Returns the ids of the sessions that hold a key, in their order.
+    pub fn lock_holders(&self) -> Result<Vec<[u8; 16]>, StateError> {
+        end::lock_holders(&self.store.tables, &self.txn)
     }
 
     /// Returns the sessions of a host, ordered by id.

@@ -5,7 +5,7 @@ use crate::coordination::{A, B, Log, two_sessions, web_on};
 use konsul_state::{
     CatalogWrite, Command, Deregistration, EndSessionsAndRestore, Index, KvWrite, LockWrite, Outcome, Proposal, Record,
     RecordLoader, Restore, Session, SessionChange, SessionEndReason, SessionWrite, StagedEntry, StateError,
-    VERSION_OF_LINKS, View, divide_group,
+    VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS, VERSION_OF_SAFE_DEFAULTS, View, divide_group,
 };
 use std::cell::Cell;
 
@@ -86,6 +86,35 @@ fn a_restore_ends_lock_holding_sessions_in_the_same_entry_and_keeps_their_lock_d
     assert_eq!(log.lock("k", B), Outcome::Written(false));
     log.now_ms.set(6_000);
     assert_eq!(log.lock("k", B), Outcome::Written(true));
+}
+
+#[test]
+fn since_version_8_the_commit_of_a_restore_ends_exactly_the_sessions_that_hold_keys() {
+    for version in [VERSION_OF_KEY_SWITCH, VERSION_OF_SAFE_DEFAULTS] {
+        let log = Log::at_version(version);
+        two_sessions(&log, 5_000_000_000);
+        let id = [1; 16];
+        log.apply(&Command::Restore(Restore::Begin { id }));
+        for (key, session) in [("j", A), ("k", A), ("gone", B)] {
+            log.lock(key, session);
+        }
+        log.apply(&Command::Kv(KvWrite::Delete { key: b"gone" }));
+        let (refused, _) = log.apply(&Command::Restore(Restore::Commit { id, entries: 1 }));
+        assert!(matches!(refused, Outcome::Refused(_)));
+        assert_eq!(log.view().lock_holders().unwrap(), [A]);
+
+        let (_, changes) = log.apply(&Command::Restore(Restore::Commit { id, entries: 0 }));
+        if version == VERSION_OF_KEY_SWITCH {
+            assert!(changes.sessions.is_empty(), "the log of 1.1.0 replays as it did");
+            continue;
+        }
+        assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEndReason::DestroyedByClient }]);
+        let free_at_ms = log.now_ms.get() + 10_000;
+        for now_ms in [free_at_ms - 1, free_at_ms] {
+            log.now_ms.set(now_ms);
+            assert_eq!(log.lock("k", B), Outcome::Written(now_ms == free_at_ms));
+        }
+    }
 }
 
 #[test]
