@@ -50,6 +50,12 @@ pub(crate) enum Event {
     LockLeft {
         session: u64,
     },
+    /// A node no longer has a lock that was granted and never released.
+    LockGone {
+        node: u64,
+        key: String,
+        is_session_alive: bool,
+    },
     /// A node applied the end of a session. `keys` is the number of keys that the session still holds then.
     SessionEnded {
         node: u64,

@@ -46,6 +46,8 @@ pub enum FaultScenario {
     Firewalls,
     /// All of them, while some connections can be opened in one direction only.
     AllBehindFirewalls,
+    /// All of them, while an archive is restored again and again, and clients only acquire locks.
+    AllDuringRestores,
 }
 
 /// Injects and repairs faults for the given time.
@@ -60,7 +62,7 @@ pub(crate) async fn run(
     while now() < until && !cluster.oracle.is_violated() {
         sleep(Duration::from_millis(rng.random_range(FAULT_PAUSE_MS))).await;
         match faults {
-            FaultScenario::All => inject_one(cluster, rng, transfers).await?,
+            FaultScenario::All | FaultScenario::AllDuringRestores => inject_one(cluster, rng, transfers).await?,
             FaultScenario::LonelyLeaders => isolate_leader(cluster).await,
             FaultScenario::AllOnSlowDisks => {
                 let flush = slow_disks::slow_down(cluster, rng, &[100, 360, 1_000]);

@@ -28,6 +28,7 @@ mod mutant;
 mod network;
 mod new_member_reads;
 mod oracle;
+mod restores;
 mod runtime;
 mod sessions;
 mod slow_disks;
@@ -78,8 +79,8 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
         rng.random_bool(0.5) || matches!(faults, FaultScenario::Firewalls | FaultScenario::AllBehindFirewalls);
     let cluster = Cluster::new(nodes, Network::new(rng.random(), mutant), oracle.clone(), mutant)?;
     cluster.form().await?;
-    // Each write would also renew the lease.
-    let is_idle = faults == FaultScenario::Distance;
+    // Each write would also renew the lease, and a restore would replace what the clients have written.
+    let is_idle = matches!(faults, FaultScenario::Distance | FaultScenario::AllDuringRestores);
     let client_count = if is_idle { 0 } else { CLIENT_COUNT };
     let clients = Clients::new(cluster.clone(), client_count, !transfers);
     for client in 0..client_count {
@@ -96,6 +97,9 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     }
     if !is_idle && matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
         types::spawn(contending_writers::run(clients.clone(), rng.random()));
+    }
+    if faults == FaultScenario::AllDuringRestores {
+        types::spawn(restores::run(clients.clone(), rng.random()));
     }
     faults::run(&clients, &mut rng, (faults, fault_duration), transfers).await?;
     if !oracle.is_violated() {

@@ -18,6 +18,8 @@ pub enum Mutant {
     ForgetsDisks,
     /// A leader renews sessions without asking whether it still leads.
     RenewsUnasked,
+    /// A restore reads which sessions hold keys, and ends those afterwards.
+    ReadsHoldersFirst,
     /// A write does not name the token whose permissions were checked.
     JudgesOnce,
     /// A node that has just joined answers before it has the state of its cluster.

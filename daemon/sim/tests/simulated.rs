@@ -161,6 +161,12 @@ fn a_restored_disk_loses_no_write_after_a_power_cut_unless_a_part_of_the_rule_fo
 }
 
 #[test]
+fn no_lock_vanishes_in_a_restore_while_its_session_lives_unless_the_holders_are_read_first() {
+    let violation = violation_only_with(Mutant::ReadsHoldersFirst, FaultScenario::AllDuringRestores);
+    assert_eq!(violation.invariant, "locks_end_with_their_sessions", "{violation:?}");
+}
+
+#[test]
 fn runs_with_the_same_seed_are_identical() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));
     assert_ne!(simulated(7, Mutant::None).events_hash, simulated(8, Mutant::None).events_hash);

@@ -4,6 +4,7 @@ mod acked_write_survives;
 mod deleted_tokens_are_rejected;
 mod ended_sessions_hold_nothing;
 mod leader_completeness;
+mod locks_end_with_their_sessions;
 mod log_matching;
 mod new_members_catch_up_first;
 mod no_write_bypasses_acl;
@@ -23,6 +24,7 @@ pub(crate) fn all() -> Vec<Box<dyn Invariant>> {
         Box::<reads_are_linearizable::ReadsAreLinearizable>::default(),
         Box::<states_agree::StatesAgree>::default(),
         Box::<one_lock_holder::OneLockHolder>::default(),
+        Box::<locks_end_with_their_sessions::LocksEndWithTheirSessions>::default(),
         Box::<new_members_catch_up_first::NewMembersCatchUpFirst>::default(),
         Box::<deleted_tokens_are_rejected::DeletedTokensAreRejected>::default(),
         Box::<ended_sessions_hold_nothing::EndedSessionsHoldNothing>::default(),
