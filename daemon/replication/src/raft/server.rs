@@ -53,13 +53,13 @@ impl PeerServer {
         let last_log_id = log_ids.clone().next_back();
         check_leader_log(&self.replica, request.vote.leader_id, log_ids, request.leader_commit).await?;
         self.replica.progress_meter().record_commit_index(request.leader_commit.map_or(0, |id| id.index));
+        self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let has_entries = !request.entries.is_empty();
         if has_entries && self.replica.space.is_disk_full() {
             // Sending no response is better than a failed flush, which stops the node.
             let why = self.replica.space.disk_full_reason().unwrap_or_default();
             return Err(format!("no entries are accepted: {why}"));
         }
-        self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let election_grace = self.replica.storage.log.election_grace();
         let is_working = || self.replica.disk_meter().is_flush_within_limit();
         let response = handlers::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;

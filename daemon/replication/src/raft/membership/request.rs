@@ -165,7 +165,8 @@ impl Membership {
         request: &MembershipRequest,
         has_lost_response: &mut bool,
     ) -> Option<PeerResult<ChangeResult>> {
-        let leader = self.replica.claimed_leader()?;
+        // If the lost response was to the removal of this node, the leader sends it nothing any more.
+        let leader = if *has_lost_response { self.replica.claimed_leader() } else { self.replica.leader_for_writes() }?;
         let bytes = Bytes::from(Request::ChangeMembership { request: request.clone() }.encode());
         match self.replica.pool.call(leader.id, &leader.info, bytes, RESPONSE_TIMEOUT).await {
             Ok(response) => match PeerResponse::decode(&response) {

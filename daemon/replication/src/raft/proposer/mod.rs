@@ -335,7 +335,7 @@ impl Proposer {
 
     /// Sends the command to the leader, which is another node.
     async fn propose_via_leader(&self, command: &Bytes, part_of: &[Parent], pace: ClientPace) -> AttemptResult {
-        let Some(leader) = self.replica.claimed_leader() else { return AttemptResult::NotAppended };
+        let Some(leader) = self.replica.leader_for_writes() else { return AttemptResult::NotAppended };
         let untraced = match pace {
             ClientPace::Independent => Request::ProposeIndependent { command },
             ClientPace::Prompt => Request::Propose { command },

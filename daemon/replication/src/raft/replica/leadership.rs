@@ -41,6 +41,8 @@ pub(in crate::raft) struct Leadership {
     leader: AtomicU64,
     /// The newest leader that has sent this node a message.
     last_heard_leader: Mutex<Option<LeaderId>>,
+    /// The time at which its last message arrived, whether or not this node could process it.
+    message_arrived_at_ns: AtomicU64,
     /// The time at which this node last heard from a leader, or last led with the acknowledgement of a quorum.
     leader_heard_at_ns: AtomicU64,
     /// The time since which the leader has relied on entries that this node lacks; NEVER if its last message showed that it does not.
@@ -83,6 +85,7 @@ impl Leadership {
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
             last_heard_leader: Mutex::new(None),
+            message_arrived_at_ns: AtomicU64::new(TIME_NEVER),
             leader_heard_at_ns: AtomicU64::new(TIME_NEVER),
             log_conflict_since_ns: AtomicU64::new(TIME_NEVER),
             changes: watch::Sender::new(0),
@@ -175,7 +178,16 @@ impl Leadership {
     /// is stalled, requests are sent to this leader nevertheless, which checks for itself whether it may answer.
     pub(in crate::raft) fn record_heard_leader(&self, leader: LeaderId) {
         let mut announced = lock(&self.last_heard_leader);
-        *announced = Some(leader).max(*announced);
+        if Some(leader) >= *announced {
+            *announced = Some(leader);
+            self.message_arrived_at_ns.store(self.clock.now().as_nanos(), Ordering::Release);
+        }
+    }
+
+    /// Returns whether messages of this leader arrive at present.
+    pub(in crate::raft) fn hears(&self, leader: u64) -> bool {
+        lock(&self.last_heard_leader).is_some_and(|heard| heard.node_id == leader)
+            && self.age(&self.message_arrived_at_ns).is_some_and(|age| age < self.lease * 2)
     }
 
     /// Records whether a message of the leader conflicts with what this node acknowledged. Returns for how long this has been so.

@@ -182,6 +182,12 @@ impl Replica {
         self.peer(id)
     }
 
+    /// Returns that node if this one hears it at present. A write to a silent leader would wait in TCP, and arrive when the network
+    /// returns, perhaps after its client has written a newer value through another server.
+    pub(super) fn leader_for_writes(&self) -> Option<Peer> {
+        self.claimed_leader().filter(|leader| self.leadership.hears(leader.id))
+    }
+
     /// Returns the acknowledged leader, if one is known.
     pub(super) fn leader(&self) -> Option<Peer> {
         self.peer(self.leadership.leader(self.identity.node_id)?)
