@@ -1,6 +1,7 @@
 //! Connects to the first address of a name that answers (RFC 8305).
 
-use crate::host_names::resolve;
+use crate::host_names::{resolve, resolve_peer};
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +12,8 @@ use tokio::time::{sleep, timeout};
 /// The head start of an address before the next one is tried, as RFC 8305 recommends.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// The reason why no address accepted a connection. If several failed, it describes the one that failed last.
+/// The reason why no address accepted a connection. If several failed, it describes the first address, which the resolver prefers.
+/// The others often fail only because this host has no route to their family.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(transparent)]
@@ -40,25 +42,32 @@ pub async fn connect(target: &str, limit: Duration) -> Result<(TcpStream, Socket
     connect_after(resolve(target), limit).await
 }
 
+/// Like [`connect`], for a server of this or a linked cluster, whose identity the caller verifies. Uses the last known addresses if the
+/// lookup is slow or fails.
+pub async fn connect_to_peer(target: &str, limit: Duration) -> Result<(TcpStream, SocketAddr), ConnectError> {
+    connect_after(resolve_peer(target), limit).await
+}
+
 /// Like [`connect`], for a caller with its own lookup.
 pub async fn connect_after(
     lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     limit: Duration,
 ) -> Result<(TcpStream, SocketAddr), ConnectError> {
     // The attempts overlap: the next address is tried after a failure or after `ATTEMPT_DELAY`. The first connection wins.
-    let mut untried = alternate_families(lookup.await.map_err(ConnectError::Lookup)?).into_iter();
+    let mut untried = alternate_families(lookup.await.map_err(ConnectError::Lookup)?).into_iter().enumerate();
     let mut attempts = FuturesUnordered::new();
-    let mut last_failure = ConnectError::NoAddress;
+    let mut first_failure = ConnectError::NoAddress;
     loop {
-        if let Some(address) = untried.next() {
-            attempts.push(connect_to_address(address, limit));
+        if let Some((rank, address)) = untried.next() {
+            attempts.push(connect_to_address(address, limit).map(move |result| (rank, result)));
         }
         tokio::select! {
             biased;
             ended = attempts.next() => match ended {
-                Some(Ok(connected)) => return Ok(connected),
-                Some(Err(error)) => last_failure = error,
-                None => return Err(last_failure),
+                Some((_, Ok(connected))) => return Ok(connected),
+                Some((0, Err(error))) => first_failure = error,
+                Some((_, Err(_))) => {}
+                None => return Err(first_failure),
             },
             () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
         }
@@ -127,6 +136,21 @@ mod tests {
         assert_eq!(io::Error::from(error).kind(), io::ErrorKind::ConnectionRefused);
         let error = connect_after(async { Ok(vec![silent.local_addr()?]) }, ATTEMPT_DELAY).await.unwrap_err();
         assert_eq!(io::Error::from(error).kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn a_failed_connection_reports_its_first_address_whichever_fails_last() {
+        let silent_listener = bound_socket().listen(0).unwrap();
+        let silent = silent_listener.local_addr().unwrap();
+        let _queued = TcpStream::connect(silent).await.unwrap();
+        let refusing_socket = bound_socket();
+        let refusing = refusing_socket.local_addr().unwrap();
+        for (addresses, expected) in
+            [([refusing, silent], io::ErrorKind::ConnectionRefused), ([silent, refusing], io::ErrorKind::TimedOut)]
+        {
+            let error = connect_after(async { Ok(addresses.to_vec()) }, ATTEMPT_DELAY / 2).await.unwrap_err();
+            assert_eq!(io::Error::from(error).kind(), expected);
+        }
     }
 
     #[test]

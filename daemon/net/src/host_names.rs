@@ -1,6 +1,7 @@
-//! Resolves the host names of servers, and remembers their addresses, so that no connection waits again for a name server that is down.
+//! Resolves host names. The addresses of peers are remembered, so that a cluster and its links do not depend on a name server.
 //!
-//! An outdated address does no harm, because each TLS handshake verifies the server.
+//! An outdated address of a peer does no harm, because the handshake verifies its identity. Any other address may belong to a stranger by
+//! now, who would receive a secret path, a token or a backup.
 
 use konsul_api::sync::lock;
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Mutex;
 use std::time::Duration;
+use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -23,8 +25,13 @@ struct KnownName {
     is_refreshing: bool,
 }
 
-/// Returns the addresses of `host:port`. If this future is dropped, the lookup continues for the next call.
-pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
+/// Returns the addresses that `host:port` has now.
+pub(crate) async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok(lookup_host(target).await?.collect())
+}
+
+/// Returns the present or the last known addresses of `host:port`. If this future is dropped, the lookup continues for the next call.
+pub(crate) async fn resolve_peer(target: &str) -> io::Result<Vec<SocketAddr>> {
     match target.parse() {
         Ok(address) => Ok(vec![address]),
         Err(_name) => resolve_with(target, |target| Ok(target.to_socket_addrs()?.collect())).await,
@@ -102,6 +109,14 @@ mod tests {
         assert_eq!(resolve_with("known:1", |_| Ok(addresses(3))).await.unwrap(), addresses(1), "one lookup at a time");
         answer.send(Ok(addresses(2))).unwrap();
         wait_until_resolved_to("known:1", 2).await;
+    }
+
+    #[tokio::test]
+    async fn only_a_peer_gets_an_address_that_the_resolver_does_not_confirm() {
+        // The resolver refuses a name without a port, and asks no name server about it.
+        resolve_with("former", |_| Ok(addresses(1))).await.unwrap();
+        assert_eq!(resolve_peer("former").await.unwrap(), addresses(1));
+        assert!(resolve("former").await.is_err());
     }
 
     #[tokio::test]

@@ -7,6 +7,5 @@ mod connect;
 mod host_names;
 mod web_proxy;
 
-pub use connect::{ConnectError, connect, connect_after};
-pub use host_names::resolve;
+pub use connect::{ConnectError, connect, connect_after, connect_to_peer};
 pub use web_proxy::{InvalidProxy, RequestForm, WebProxy, connect_to_url};

@@ -55,7 +55,7 @@ impl Dialer {
         // On the heap, because the state of TLS is large.
         let connected = Box::pin(async {
             // The kernel of the server accepts at once, however busy the server is.
-            let (stream, address) = konsul_net::connect(&self.server, CONNECT_TIMEOUT).await?;
+            let (stream, address) = konsul_net::connect_to_peer(&self.server, CONNECT_TIMEOUT).await?;
             set_tcp_options(&stream)?;
             self.tls.connect(address.ip(), stream, self.ca_pin, protocol).await
         });

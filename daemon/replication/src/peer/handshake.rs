@@ -340,12 +340,13 @@ fn needs_rollback_check(purpose: ConnectionPurpose) -> bool {
 
 /// Connects to the first address that answers.
 pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpStream, SocketAddr), ConnectError> {
-    let (stream, address) = konsul_net::connect(target, CONNECT_TIMEOUT).await.map_err(|error| match error {
-        konsul_net::ConnectError::Lookup(source) => ConnectError::DnsLookup { address: target.to_owned(), source },
-        konsul_net::ConnectError::NoAddress => ConnectError::NoAddress { address: target.to_owned() },
-        konsul_net::ConnectError::Failed { address, cause } => ConnectError::Connect { address, source: cause },
-        konsul_net::ConnectError::TimedOut { address, .. } => ConnectError::ConnectTimedOut { address },
-    })?;
+    let (stream, address) =
+        konsul_net::connect_to_peer(target, CONNECT_TIMEOUT).await.map_err(|error| match error {
+            konsul_net::ConnectError::Lookup(source) => ConnectError::DnsLookup { address: target.to_owned(), source },
+            konsul_net::ConnectError::NoAddress => ConnectError::NoAddress { address: target.to_owned() },
+            konsul_net::ConnectError::Failed { address, cause } => ConnectError::Connect { address, source: cause },
+            konsul_net::ConnectError::TimedOut { address, .. } => ConnectError::ConnectTimedOut { address },
+        })?;
     set_socket_options(&stream, silence_max).map_err(|source| ConnectError::Connect { address, source })?;
     Ok((stream, address))
 }

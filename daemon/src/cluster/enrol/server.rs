@@ -475,7 +475,7 @@ fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), 
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
 async fn check_peer_reachable(rpc: &str) -> Result<(), JoinDenial> {
-    let Err(cause) = konsul_net::connect(rpc, CONNECT_TIMEOUT).await else { return Ok(()) };
+    let Err(cause) = konsul_net::connect_to_peer(rpc, CONNECT_TIMEOUT).await else { return Ok(()) };
     let why = format!(
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \
          the firewalls, or set peer.advertise to an address that the members reach"
