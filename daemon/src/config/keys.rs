@@ -303,7 +303,7 @@ keys! {
     HTTP_RESTORE_BYTES_MAX: u64 = reloadable(key("http.restore_bytes_max", byte_range(MIB, 16 * TIB), "\"4GiB\"",
         &["Largest archive that may be restored, and its largest unpacked size."])),
     HTTP_BUFFER_BYTES_MAX: Option<usize> = reloadable(key("http.buffer_bytes_max", byte_range(MIB, TIB), "\"256MiB\"",
-        &["Memory for request bodies and responses of all clients together. Beyond this, clients get 429 with Retry-After.",
+        &["Memory for long headers, bodies and responses of all clients together. Beyond this, clients get 429 with Retry-After.",
           "Large lists are sent in pieces and need little of it. Default: a quarter of the memory that the process may use",
           "(MemoryHigh= and MemoryMax= of its unit, or the memory of the host), but at most 1GiB."])),
     HTTP_WATCHES_MAX: usize = reloadable(key("http.watches_max", count_range(1, 10_000_000), "100_000",

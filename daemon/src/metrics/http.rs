@@ -104,7 +104,7 @@ impl HttpMetrics {
             duration_seconds: register_metric(registry, Family::new_with_constructor(duration_histogram), "http_request_seconds", "Time from request to response"),
             refusals: RefusalCounters::from_family(&register_default(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
             requests_awaiting_join: register_default(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
-            buffer_bytes: register_default(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
+            buffer_bytes: register_default(registry, "http_buffer_bytes", "Memory for requests and responses; at http.buffer_bytes_max clients get 429"),
             blocking_queries: register_default(registry, "blocking_queries", "Blocking queries waiting now"),
             watch_wakeups: register_default(registry, "watch_wakeups", "Blocking queries woken by a change"),
         }
