@@ -45,20 +45,8 @@ pub(super) async fn read_lock_holders(consensus: &Consensus) -> Result<Vec<[u8; 
     let reader = consensus.clone();
     // There may be many sessions, and the threads of consensus must not wait for them.
     let reading = tokio::task::spawn_blocking(move || {
-        let view = reader.view(&permit)?;
-        lock_holders_in(&view).map_err(|source| ReadError::StateUnreadable { source })
+        reader.view(&permit)?.lock_holders().map_err(|source| ReadError::StateUnreadable { source })
     });
     // Without a result, the runtime is stopping.
     reading.await.unwrap_or(Err(ReadError::Stopping))
-}
-
-fn lock_holders_in(view: &View) -> Result<Vec<[u8; 16]>, StateError> {
-    let mut holders = Vec::new();
-    for session in view.sessions_after(None)? {
-        let id = session?.value.id;
-        if !view.keys_of_session(id, 1)?.is_empty() {
-            holders.push(id);
-        }
-    }
-    Ok(holders)
 }

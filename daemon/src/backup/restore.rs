@@ -13,6 +13,7 @@ use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
+    VERSION_OF_SAFE_DEFAULTS,
 };
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -29,8 +30,8 @@ const STAGE_BYTES_MAX: usize = 256 * 1024;
 const CHUNKS_WAITING_MAX: usize = 2;
 /// The next chunk is replicated while the last one is applied.
 const CHUNKS_IN_FLIGHT_MAX: usize = 2;
-/// If more sessions hold keys, most of them end in log entries before the last one, because applying an entry delays all others.
-const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
+/// How often a step of the staging is proposed while it gets no confirmation. That outlasts a change of the leader.
+const STAGING_ATTEMPTS_MAX: u32 = 5;
 /// A step is repeated for this long while the cluster rejects it as overload. The client could only repeat the whole restore.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// While a restore writes other things than keys, it takes an empty step this often, so that the leader does not abort it.
@@ -272,7 +273,7 @@ impl<'c> StagedKeys<'c> {
         signals: RestoreSignals,
     ) -> Result<StagedKeys<'c>, RestoreFailure> {
         let id = *uuid::Uuid::new_v4().as_bytes();
-        let keys = StagedKeys { consensus, id, entries, staged_index: Index::ZERO, signals };
+        let mut keys = StagedKeys { consensus, id, entries, staged_index: Index::ZERO, signals };
         keys.continue_log_after(origin).await.map_err(RestoreFailure::before_any_change)?;
         let mut abort = keys.signals.abort.clone();
         let staged = tokio::select! {
@@ -307,7 +308,7 @@ impl<'c> StagedKeys<'c> {
         mut changes: RestoreChanges,
         audit_row: &SuccessRow,
     ) -> Result<RestoreOutcome, RestoreFailure> {
-        match self.end_lock_holders_and_commit(&mut changes, audit_row).await {
+        match self.switch_keys(&mut changes, audit_row).await {
             Ok(index) => {
                 let message_id = events::RESTORED;
                 let entries = self.entries;
@@ -346,7 +347,7 @@ impl<'c> StagedKeys<'c> {
         let required_index = origin.required_log_index(self.consensus.identity().cluster_id)?;
         if self.consensus.watches().applied_index() < required_index {
             // This step is refused, but its entry has a time. So the archived log proves the state of every time before the restore.
-            drop(self.propose_empty_step().await);
+            drop(propose_step(self.consensus, &Restore::Stage { id: self.id, entries: Vec::new() }).await);
         }
         // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
         let advanced =
@@ -355,18 +356,27 @@ impl<'c> StagedKeys<'c> {
     }
 
     /// Begins to stage, as soon as no key of an earlier restore is left. Returns the index that the log has reached.
-    async fn begin(&self) -> Result<Index, RestoreError> {
+    async fn begin(&mut self) -> Result<Index, RestoreError> {
+        let mut attempt = 1;
         loop {
-            let (earlier_keys, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await?;
-            if earlier_keys == 0 {
-                tracing::info!(entries = self.entries, "the restore stages the keys");
-                return Ok(reached);
+            match propose_step(self.consensus, &Restore::Begin { id: self.id }).await {
+                Ok((0, reached)) => {
+                    tracing::info!(entries = self.entries, "the restore stages the keys");
+                    return Ok(reached);
+                }
+                Ok((_earlier_keys, _)) => attempt = 1,
+                Err(error) if self.should_repeat(&error, attempt) => {
+                    attempt += 1;
+                    // The unconfirmed step may still arrive. With the same id, it could make this restore look unfinished after its commit.
+                    self.id = *uuid::Uuid::new_v4().as_bytes();
+                }
+                Err(error) => return Err(error),
             }
         }
     }
 
     /// Stages all entries, and checks that their commit is possible. Returns the index of the last step.
-    async fn stage_and_check(&self, mut chunks: ChunkReceiver) -> Result<Index, RestoreError> {
+    async fn stage_and_check(&mut self, mut chunks: ChunkReceiver) -> Result<Index, RestoreError> {
         let entries = self.entries;
         let reached = self.begin().await?;
         let steps = stream::poll_fn(move |cx| chunks.poll_recv(cx))
@@ -385,39 +395,48 @@ impl<'c> StagedKeys<'c> {
         let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
         let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
         let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
-        let (total, _) = propose_step(self.consensus, &Restore::Stage { id: self.id, entries }).await?;
+        let (total, _) = self.propose_staging(entries).await?;
         Ok(total)
     }
 
     /// This step is refused whenever the commit would be: the leader has lost its reserve, or another restore has begun.
     async fn propose_empty_step(&self) -> Result<Index, RestoreError> {
-        let (_, index) = propose_step(self.consensus, &Restore::Stage { id: self.id, entries: Vec::new() }).await?;
+        let (_, index) = self.propose_staging(Vec::new()).await?;
         Ok(index)
     }
 
-    /// Ends the sessions that hold keys, and replaces the keys with the staged ones. Returns the index of the commit.
-    ///
-    /// No session holds a key after the commit, so those that hold one now end. Their clients notice that, and no other session gets these
-    /// keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end of its session, and
-    /// the next holder has a higher fencing token.
-    async fn end_lock_holders_and_commit(
-        &self,
-        changes: &mut RestoreChanges,
-        audit_row: &SuccessRow,
-    ) -> Result<Index, RestoreError> {
+    /// Stages entries, and repeats that without a confirmation. A key that is staged twice only replaces itself, and a step that arrives after
+    /// the commit is refused.
+    async fn propose_staging(&self, entries: Vec<StagedEntry<'_>>) -> Result<(u64, Index), RestoreError> {
+        let step = Restore::Stage { id: self.id, entries };
+        let mut attempt = 1;
+        loop {
+            match propose_step(self.consensus, &step).await {
+                Err(error) if self.should_repeat(&error, attempt) => attempt += 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Decides whether a step of the staging is proposed again after this attempt, and logs that.
+    fn should_repeat(&self, error: &RestoreError, attempt: u32) -> bool {
+        let RestoreError::Propose { source: ProposeError::NotCommitted(cause) } = error else { return false };
+        let is_unconfirmed = matches!(cause, NotCommitted::OutcomeUnknown { .. } | NotCommitted::NoLeader { .. });
+        if !is_unconfirmed || attempt >= STAGING_ATTEMPTS_MAX || self.signals.stop.is_cancelled() {
+            return false;
+        }
+        tracing::warn!(attempt, "a step of the restore is not confirmed, and is repeated");
+        true
+    }
+
+    /// Replaces the keys with the staged ones, and ends the sessions that hold keys. Returns the index of the commit.
+    async fn switch_keys(&self, changes: &mut RestoreChanges, audit_row: &SuccessRow) -> Result<Index, RestoreError> {
         let StagedKeys { consensus, id, entries, .. } = *self;
-        let mut ending = read_lock_holders(consensus).await?;
+        // Since version 8, the commit itself finds these sessions.
+        let needs_holders = consensus.state().cluster_clock().cluster_version() < VERSION_OF_SAFE_DEFAULTS;
+        let ending = if needs_holders { read_lock_holders(consensus).await? } else { Vec::new() };
         if !ending.is_empty() {
             changes.begin(RestorePart::LockHolders);
-        }
-        // The sessions end in the entry of the commit. If they are too many for one entry, they end in batches before it.
-        if ending.len() > ENDED_SESSIONS_PER_ENTRY {
-            let empty_step = Restore::Stage { id, entries: Vec::new() };
-            for batch in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
-                propose_step(consensus, &EndSessionsAndRestore { session_ids: batch, step: &empty_step }).await?;
-            }
-            // Without a lock delay, other sessions may have the keys already.
-            ending = read_lock_holders(consensus).await?;
         }
         changes.begin(RestorePart::Keys);
         let commit = Restore::AuditedCommit { id, entries, event: audit_row.to_state_event() };
@@ -426,24 +445,18 @@ impl<'c> StagedKeys<'c> {
         } else {
             propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await
         };
-        let index = match proposed {
-            Ok((_, index)) => index,
-            Err(error) => match self.outcome_after(&error).await {
-                CommitOutcome::Committed(index) => index,
-                CommitOutcome::Discarded => {
-                    changes.end(RestorePart::Keys, false);
-                    return Err(error);
-                }
-                CommitOutcome::Unknown => return Err(error),
-            },
+        let error = match proposed {
+            Ok((_, index)) => return Ok(index),
+            Err(error) => error,
         };
-        if !ending.is_empty() {
-            tracing::info!(
-                sessions = ending.len(),
-                "the sessions that held keys ended, because the keys were replaced"
-            );
+        match self.outcome_after(&error).await {
+            CommitOutcome::Committed(index) => Ok(index),
+            CommitOutcome::Discarded => {
+                changes.end(RestorePart::Keys, false);
+                Err(error)
+            }
+            CommitOutcome::Unknown => Err(error),
         }
-        Ok(index)
     }
 
     /// Finds out what became of a commit that has ended with this error.

@@ -146,13 +146,26 @@ fn a_restore_reports_its_outcome_after_a_new_leader_in_each_step() {
     let leader = &scene.cluster.nodes[0];
     for step in STEPS {
         scene.prepare();
-        scene.restore_with(step, |_| {
+        let is_restored = scene.restore_with(step, |_| {
             leader.kill9();
             scene.round_trip.send_replace(Duration::ZERO);
             scene.cluster.leader_among(&[&scene.cluster.nodes[1], &scene.cluster.nodes[2]]);
             leader.start();
         });
+        assert!(is_restored || step == Step::Switch, "{step:?}");
     }
+}
+
+#[test]
+fn a_step_of_the_staging_that_gets_no_confirmation_is_repeated() {
+    let scene = Scene::new(Disk::Plain);
+    let [leader, restoring, third] = [0, 1, 2].map(|at| &scene.cluster.nodes[at]);
+    scene.prepare();
+    assert!(scene.restore_with(Step::Staging, |_| {
+        [leader, third].iter().for_each(|node| node.pause());
+        restoring.wait_log(&["a step of the restore is not confirmed, and is repeated"]);
+        [leader, third].iter().for_each(|node| node.resume());
+    }));
 }
 
 #[test]
