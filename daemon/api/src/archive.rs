@@ -434,7 +434,7 @@ pub struct RestoreResponse {
     pub keys_left_out: u64,
     /// The index of the log entry that replaced the content; with `dry_run`: the last applied index.
     pub index: u64,
-    /// The number of missing services that were registered again.
+    /// The number of instances that were registered from the archive of another cluster.
     #[serde(default)]
     pub services: u64,
     /// The number of missing tenants that were restored and issue tokens again.
@@ -460,7 +460,7 @@ pub struct RestoreResponse {
 /// The settings that a restore brings back, and everything that stays behind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreCoverage {
-    /// The policies, roles and tokens of the archive that are missing or different in this cluster, and stay so.
+    /// The objects of the archive that are missing or different in this cluster, and stay so.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acl_not_restored: Vec<AclDifference>,
     /// The settings that this cluster takes from the archive, in words.
@@ -469,26 +469,14 @@ pub struct RestoreCoverage {
     /// The other parts of the archive that this cluster does not get, in words.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_behind: Vec<String>,
-    /// The instances of the archive that this cluster lacks, and registers again.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub instances_restored: Vec<RestoredInstance>,
 }
 
-/// An instance of a service that a restore registers again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoredInstance {
-    /// The name of its host.
-    pub node: String,
-    /// Its id on that host.
-    pub id: String,
-}
-
-/// A policy, role, token or tenant of an archive that the cluster does not have in this form.
+/// A policy, role, token, tenant, service or prepared query of an archive that the cluster does not have in this form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclDifference {
-    /// `policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`.
+    /// `policy:NAME`, `role:NAME`, `token:ACCESSOR`, `tenant:NAME`, `service:NAME` or `query:NAME`.
     pub object: String,
-    /// Its description in the archive.
+    /// Its description in the archive, or the id and the host of an instance.
     pub description: String,
     /// Whether the cluster lacks it. Otherwise it was changed.
     pub missing: bool,

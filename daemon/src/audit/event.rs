@@ -47,6 +47,8 @@ pub const KV_DELETE_PREFIX: &str = "kv.delete";
 pub const KV_FORGET_HISTORY: &str = "kv.forget";
 /// All keys were replaced with those of an archive.
 pub const KV_RESTORE: &str = "kv.restore";
+/// Services or prepared queries of an archive were registered again.
+pub const CATALOG_RESTORE: &str = "catalog.restore";
 /// The state of a node differs from that of the majority. The node is fenced.
 pub const STATE_DIFFERS: &str = "state.differs";
 /// The cluster version was raised.

@@ -17,8 +17,8 @@ pub enum AclSelectionError {
     #[error("access control is off; begin with `sudo konsulctl acl enable --watch`")]
     AclDisabled,
     #[error(
-        "the archive has no {object}; name policy:NAME, role:NAME, token:ACCESSOR or tenant:NAME, and a time before its deletion. \
-         Expired tokens and those of logins are not restored"
+        "the archive has no {object}; name policy:NAME, role:NAME, token:ACCESSOR, tenant:NAME, service:NAME or \
+         query:NAME, and a time before its deletion. Expired tokens and those of logins are not restored"
     )]
     NotInArchive { object: String },
     #[error("the cluster has another {object}, which was created later; rename or delete that one first")]

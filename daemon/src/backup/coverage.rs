@@ -15,7 +15,7 @@ const AUTOPILOT_LABEL: &str = "the settings of autopilot";
 enum Treatment {
     /// The module `restore` replaces them.
     Replaced,
-    /// The module `registrations` adds the missing ones.
+    /// The module `registrations` adds the missing ones of another cluster's archive.
     AddedIfMissing,
     /// The module `access` decides.
     AccessControl,

@@ -11,6 +11,7 @@ mod access;
 mod acl_objects;
 mod archive;
 mod archive_info;
+mod catalog_objects;
 mod chain;
 pub(crate) mod consul;
 mod coverage;
@@ -39,6 +40,7 @@ pub use archive::{
     Archive, ArchiveError, ArchiveFault, CreateError, CreatedArchive, CreatorInfo, FORMAT_VERSION, RestoredState,
     create,
 };
+pub use catalog_objects::{CatalogSelection, CatalogSelectionError, deleted_catalog_objects, is_catalog_object};
 pub use chain::{ChainBreak, ChainError, SegmentChain};
 pub use coverage::SettingsRestore;
 pub use failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures, record_result};
@@ -47,7 +49,8 @@ pub use held_keys::EphemeralKeys;
 pub use host_backups::record_observation;
 pub use log_lag::watch_archived_log;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
-pub use registrations::{AddedRegistrations, mark_lost_members_absent, missing_instances, restore_registrations};
+pub(crate) use registrations::group_into_registrations;
+pub use registrations::{AddedRegistrations, mark_lost_members_absent, restore_registrations};
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};

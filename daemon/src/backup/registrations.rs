@@ -1,12 +1,11 @@
-//! Restores the catalog and the prepared queries of an archive. Current registrations stay unchanged, because they are newer. Missing ones
-//! are restored, because programs register themselves when they start, and not when a cluster is restored.
+//! Restores the catalog and the prepared queries of another cluster's archive. Current registrations stay unchanged, because they are newer.
+//! Missing ones are restored, because applications register themselves when they start, and not when a cluster is restored.
 
 use super::restore::RestoreError;
-use crate::checks::is_maintenance;
+use crate::checks::is_agent_managed;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use konsul_api::archive::RestoredInstance;
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
@@ -19,15 +18,26 @@ const CONCURRENT_HOSTS: usize = 32;
 /// Upper bound of the checks in one registration.
 const CHECKS_PER_WRITE: usize = 128;
 
-/// Returns the instances that a restore would register again.
-pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInstance>, StateError> {
-    let mut instances = Vec::new();
-    for node in read_host_names(archive)? {
-        let missing = missing_services(archive.services_of_node(&node)?, &here.services_of_node(&node)?);
-        instances
-            .extend(missing.iter().map(|service| RestoredInstance { node: node.clone(), id: service.id.to_owned() }));
+/// The rows of a host that are restored if they are missing.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Scope<'s> {
+    Everything,
+    /// Those that clients have written through the catalog. The host is an agent of this cluster, and has registered what it runs.
+    CatalogRows,
+    /// The instances that clients have registered of the services with these names, which are in lower case.
+    Services(&'s [String]),
+}
+
+impl Scope<'_> {
+    fn has_service(self, service: &Service<'_>) -> bool {
+        match self {
+            Scope::Everything => true,
+            Scope::CatalogRows => !is_agent_managed(service.origin),
+            Scope::Services(names) => {
+                service.origin != RegistrationOrigin::ConfigFile && names.contains(&service.name.to_ascii_lowercase())
+            }
+        }
     }
-    Ok(instances)
 }
 
 /// What a restore has registered.
@@ -45,15 +55,10 @@ impl AddedRegistrations {
 }
 
 /// Registers what the archive has and the cluster lacks.
-pub async fn restore_registrations(
-    consensus: &Consensus,
-    archive: &Store,
-    is_of_other: bool,
-) -> Result<AddedRegistrations, RestoreError> {
+pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Result<AddedRegistrations, RestoreError> {
     let nothing = AddedRegistrations::default();
     let names = archive.view().and_then(|view| read_host_names(&view)).map_err(archive_read_error)?;
-    let hosts =
-        stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name, is_of_other).await });
+    let hosts = stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name).await });
     let hosts = hosts.buffer_unordered(CONCURRENT_HOSTS);
     let mut added = hosts.try_fold(nothing, |sum, more| async move { Ok(sum.plus(more)) }).await?;
     for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(archive_read_error)? {
@@ -77,12 +82,12 @@ fn archive_decode_error(error: DecodeError) -> RestoreError {
     RestoreError::ReadArchive { why: chain(&error) }
 }
 
-fn read_host_names(view: &View) -> Result<Vec<String>, StateError> {
+pub(super) fn read_host_names(view: &View) -> Result<Vec<String>, StateError> {
     Ok(view.nodes()?.iter().map(|row| row.value.name.to_owned()).collect())
 }
 
 /// A prepared query that does not borrow from its view.
-struct OwnedPreparedQuery {
+pub(super) struct OwnedPreparedQuery {
     id: [u8; 16],
     name: String,
     is_template: bool,
@@ -90,12 +95,12 @@ struct OwnedPreparedQuery {
 }
 
 impl OwnedPreparedQuery {
-    fn of(query: PreparedQuery<'_>) -> OwnedPreparedQuery {
+    pub(super) fn of(query: PreparedQuery<'_>) -> OwnedPreparedQuery {
         let PreparedQuery { id, name, is_template, definition } = query;
         OwnedPreparedQuery { id, name: name.to_owned(), is_template, definition: definition.to_owned() }
     }
 
-    fn as_row(&self) -> PreparedQuery<'_> {
+    pub(super) fn as_row(&self) -> PreparedQuery<'_> {
         let OwnedPreparedQuery { id, name, is_template, definition } = self;
         PreparedQuery { id: *id, name, is_template: *is_template, definition }
     }
@@ -118,15 +123,12 @@ async fn propose_ignoring_refusal<P: Proposal>(consensus: &Consensus, proposal: 
 }
 
 /// Restores the archived registrations of one host that the cluster lacks. The result also counts those that were refused.
-async fn restore_host(
-    consensus: &Consensus,
-    archive: &Store,
-    name: &str,
-    is_of_other: bool,
-) -> Result<AddedRegistrations, RestoreError> {
+async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Result<AddedRegistrations, RestoreError> {
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
-    let missing = missing_registrations(&archived, &now, is_of_other).map_err(archive_decode_error)?;
+    let is_agent = consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
+    let scope = if is_agent.map_err(archive_read_error)? { Scope::CatalogRows } else { Scope::Everything };
+    let missing = missing_registrations(&archived, &now, scope).map_err(archive_decode_error)?;
     let mut added = AddedRegistrations::default();
     for registration in missing {
         added.services += u64::from(registration.service.is_some());
@@ -153,29 +155,37 @@ fn missing_services<'h>(archived: Vec<Row<Service<'h>>>, present: &[Row<Service<
     services.filter(|service| is_restorable(service.origin) && is_missing(service.id)).collect()
 }
 
-/// Returns the registrations of an archived host that `current` lacks. `is_of_other`: whether the archive is that of another cluster.
-fn missing_registrations<'h>(
+/// Returns the registrations of an archived host that `current` lacks.
+pub(super) fn missing_registrations<'h>(
     archived: &'h HostRows,
     current: &HostRows,
-    is_of_other: bool,
+    scope: Scope<'_>,
 ) -> Result<Vec<Registration<'h>>, DecodeError> {
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
     let is_host_present = current.node()?.is_some();
     let current_check_ids = lowercase_ids(current.checks()?.iter().map(|row| row.value.id));
-    let services = missing_services(archived.services()?, &current.services()?);
+    let mut services = missing_services(archived.services()?, &current.services()?);
+    services.retain(|service| scope.has_service(service));
     let restored_service_ids = lowercase_ids(services.iter().map(|service| service.id));
     let archived_checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = archived_checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
     let mut checks = Vec::new();
-    for check in archived_checks {
+    for mut check in archived_checks {
         let is_missing = !current_check_ids.contains(&check.id.to_ascii_lowercase());
-        // If a host of this cluster still exists, its service checks and its maintenance were removed on purpose. They return only with an
-        // instance that is itself restored.
-        let is_obsolete = !is_of_other
-            && is_host_present
-            && (is_maintenance(&check) || !check.service_id.is_empty())
-            && !restored_service_ids.contains(&check.service_id.to_ascii_lowercase());
-        if is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && is_missing && !is_obsolete {
+        let is_of_restored_service = restored_service_ids.contains(&check.service_id.to_ascii_lowercase());
+        let is_wanted = match scope {
+            Scope::Everything => is_missing,
+            Scope::CatalogRows => {
+                let is_of_host = check.service_id.is_empty() && !is_agent_managed(check.origin);
+                is_missing && (is_of_restored_service || is_of_host)
+            }
+            Scope::Services(_) => is_of_restored_service || (check.service_id.is_empty() && !is_host_present),
+        };
+        // The instance may be dead, so its host has to run the check first.
+        if matches!(scope, Scope::Services(_)) && !check.agent_run_spec.is_empty() {
+            check = Check { status: CheckStatus::Critical, output: "", ..check };
+        }
+        if is_wanted && is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID {
             checks.push(check);
         }
     }
@@ -196,7 +206,7 @@ fn missing_registrations<'h>(
 
 /// Returns a registration for each service, followed by those of the remaining checks. An instance gets its checks in the same write,
 /// because the repetition of an interrupted restore would not add them.
-fn group_into_registrations<'h>(
+pub(crate) fn group_into_registrations<'h>(
     node: &Node<'h>,
     services: Vec<Service<'h>>,
     checks: Vec<Check<'h>>,
@@ -262,9 +272,8 @@ pub(super) fn absent_host_registration(host: &HostRows) -> Result<Option<Registr
 pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), RestoreError> {
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
     for host in lost.map_err(archive_read_error)? {
-        let is_of_other = false;
         let registrations =
-            missing_registrations(&host, &HostRows::default(), is_of_other).map_err(archive_decode_error)?;
+            missing_registrations(&host, &HostRows::default(), Scope::Everything).map_err(archive_decode_error)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.

@@ -318,30 +318,3 @@ fn of_discarded_writes_only_plain_values_can_be_imported() {
     konsulctl::run_ok(node, &import);
     assert_eq!(konsulctl::run_ok(node, "kv get a"), "x");
 }
-
-#[test]
-fn a_restore_names_the_instances_that_return_and_revives_neither_an_ended_maintenance_nor_a_removed_check() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    let change = |path: &str, body: &str| {
-        let reply = node.client().request("PUT", &format!("/v1/agent/service/{path}"), body.as_bytes()).unwrap();
-        assert_eq!(reply.status, 200, "{path}: {reply}");
-    };
-    for name in ["db", "web"] {
-        change("register", &format!(r#"{{"Name":"{name}","Check":{{"CheckID":"old-{name}","TTL":"1h"}}}}"#));
-        change(&format!("maintenance/{name}?enable=true"), "");
-    }
-    let file = cluster.dir.join("backup.kbs").display().to_string();
-    konsulctl::run_ok(node, &format!("snapshot save {file}"));
-    change("maintenance/db?enable=false", "");
-    change("deregister/web", "");
-    assert_eq!(node.client().request("PUT", "/v1/agent/check/deregister/old-db", b"").unwrap().status, 200);
-
-    let plan = konsulctl::run_ok(node, &format!("snapshot restore {file} --dry-run"));
-    assert!(plan.ends_with("on purpose: web on n1"), "{plan}");
-    konsulctl::run_ok(node, &format!("snapshot restore {file} --yes"));
-    let critical = node.get("/v1/health/state/critical").unwrap().text();
-    for check in ["_service_maintenance:", "old-"] {
-        assert!(critical.contains(&format!("{check}web")) && !critical.contains(&format!("{check}db")), "{critical}");
-    }
-}

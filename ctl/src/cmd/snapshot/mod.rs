@@ -65,13 +65,14 @@ pub(crate) enum SnapshotCommand {
     /// Restore all keys from a backup or to a point in time, after saving the current state
     #[command(
         after_help = "The archive is verified by a test restore, and the current state is saved, unless it has no keys. \
-                      Then every key is replaced at once, and the states of all servers are compared. Missing services \
-                      are registered again. Members, certificates, join tokens, the \
-                      audit, policies, roles, tokens and existing registrations are kept. A new cluster also gets the settings \
-                      and the access control of the archive; in this case run the command with sudo on a node.\n\n\
+                      Then every key is replaced at once, and the states of all servers are compared. Services, checks, prepared \
+                      queries, policies, roles, tokens, members, certificates, join tokens and the audit are kept. A new \
+                      cluster also gets the registrations, the settings and the access control of the archive; \
+                      in this case run the command with sudo on a node.\n\n\
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \
                       sudo konsulctl snapshot restore backup.kbs --only policy:app    # a deleted policy, and no key\n  \
+                      konsulctl snapshot restore backup.kbs --only service:db    # its missing instances, and no key\n  \
                       konsulctl snapshot restore /var/lib/konsul-backup --at \"2026-12-20 14:02 UTC\" --dry-run\n  \
                       konsulctl snapshot restore s3://backups/konsul --allow-cluster-change   # the newest state, into \
                       another cluster\n  \

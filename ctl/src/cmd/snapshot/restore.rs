@@ -51,7 +51,8 @@ pub(crate) struct RestoreArgs {
     decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     safety: RestoreSafetyArgs,
-    /// Restore only `policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`, and no key; may be repeated. A dry run without it lists them
+    /// Restore only `policy:NAME`, `role:NAME`, `token:ACCESSOR`, `tenant:NAME`, the missing instances of `service:NAME`, or the prepared
+    /// `query:NAME`, and no key; may be repeated. A dry run without it lists them
     #[arg(long, value_name = "OBJECT", conflicts_with_all = BACKUP_OPTIONS)]
     only: Vec<String>,
     /// Restore into this host, which has no running node and no data, instead of into a running cluster
@@ -402,7 +403,7 @@ fn in_minutes(time: &str) -> String {
         .map_or_else(|_| time.to_owned(), |time| time.to_utc().format("%Y-%m-%d %H:%M UTC").to_string())
 }
 
-/// Restores these policies, roles, tokens and tenants.
+/// Restores only these objects.
 async fn restore_acl(
     archive: &ArchiveFile,
     only: &[String],
@@ -422,7 +423,7 @@ async fn restore_acl(
     if !how.dry_run && !how.yes {
         let preview = send(path.clone(), archive, RestoreOptions { dry_run: true, ..how }, context).await?;
         context.output.note(&describe_acl_restore(&preview));
-        confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
+        confirm("Restore them?", "restoring changes permissions or registrations; use --yes to confirm it", context)?;
     }
     let response: AclRestoreResponse = send(path, archive, how, context).await?;
     context.output.print_result(&response, || describe_acl_restore(&response))

@@ -3,27 +3,31 @@
 
 use crate::{format::duration::now_ms, output};
 use konsul_api::{
-    archive::{AclDifference, ArchiveInfo, RestoreResponse, RestoredInstance},
+    archive::{AclDifference, ArchiveInfo, RestoreResponse},
     text::escape_single_line,
 };
 
-/// Maximum number of policies, roles and tokens that are named.
+/// Maximum number of objects that are named.
 const LISTED_ACL_OBJECTS_MAX: usize = 20;
-const LISTED_INSTANCES_MAX: usize = 20;
 
 pub(super) fn describe(response: &RestoreResponse) -> String {
     let acl = if response.access_control.is_some() || response.tokens > 0 { "" } else { "policies, roles, tokens, " };
     let mut lines = vec![
         describe_newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
-        "Added if missing: services, checks, prepared queries, and tenants that were not deleted here".to_owned(),
-        format!(
-            "Kept as they are now: {acl}existing registrations, servers, agents, certificates, join tokens and the audit log"
-        ),
     ];
-    let instances = name_instances(&response.coverage.instances_restored);
+    let registrations = if response.archive.cluster_id == response.cluster_id {
+        "services, checks, prepared queries"
+    } else {
+        lines.push(
+            "Added if missing: services, checks, prepared queries, and tenants that were not deleted here".to_owned(),
+        );
+        "existing registrations"
+    };
+    lines.push(format!(
+        "Kept as they are now: {acl}{registrations}, servers, agents, certificates, join tokens and the audit log"
+    ));
     for (label, parts) in [
-        ("Missing instances that return, even if they were removed on purpose", &instances),
         ("Settings from the archive", &response.coverage.settings_restored),
         ("Not restored", &response.coverage.left_behind),
     ] {
@@ -35,7 +39,7 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
     if let [first, ..] = response.coverage.acl_not_restored.as_slice() {
         lines.push(format!(
             "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
-            first.object,
+            escape_single_line(first.object.as_bytes()),
             list_acl_objects(&response.coverage.acl_not_restored)
         ));
     }
@@ -43,17 +47,6 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         lines.extend(datacenter_warning(&response.archive, &response.datacenter));
     }
     lines.join("\n")
-}
-
-fn name_instances(all: &[RestoredInstance]) -> Vec<String> {
-    let mut names = Vec::new();
-    for RestoredInstance { id, node, .. } in all.iter().take(LISTED_INSTANCES_MAX) {
-        names.push(escape_single_line(format!("{id} on {node}").as_bytes()));
-    }
-    if all.len() > LISTED_INSTANCES_MAX {
-        names.push(format!("and {} more, which --json lists", all.len() - LISTED_INSTANCES_MAX));
-    }
-    names
 }
 
 pub(super) fn describe_newest_write(archive: &ArchiveInfo) -> String {
@@ -78,13 +71,14 @@ pub(super) fn datacenter_warning(archive: &ArchiveInfo, ours: &str) -> Option<St
     }
 }
 
-/// Lists policies, roles and tokens, one on each line.
+/// Lists the objects that `--only` restores, one on each line.
 pub(super) fn list_acl_objects(all: &[AclDifference]) -> String {
     let mut lines = Vec::new();
     for difference in all.iter().take(LISTED_ACL_OBJECTS_MAX) {
         let change = if difference.missing { "deleted" } else { "changed" };
         let description = output::shorten_for_cell(&difference.description);
-        lines.push(format!("  {} ({change}) {description}", difference.object).trim_end().to_owned());
+        let object = escape_single_line(difference.object.as_bytes());
+        lines.push(format!("  {object} ({change}) {description}").trim_end().to_owned());
     }
     if all.len() > LISTED_ACL_OBJECTS_MAX {
         lines.push(format!("  and {} more, which --json lists", all.len() - LISTED_ACL_OBJECTS_MAX));

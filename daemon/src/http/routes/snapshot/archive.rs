@@ -9,8 +9,8 @@ use crate::acl::api_mode;
 use crate::audit::event;
 use crate::backup::{
     self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
-    BackupJobFailure, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoreFailure, RestoredState,
-    SettingsRestore, restore_check,
+    BackupJobFailure, CatalogSelection, CatalogSelectionError, CreatorInfo, EphemeralKeys, JobResult, ReportError,
+    RestoreError, RestoreFailure, RestoredState, SettingsRestore, restore_check,
 };
 use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -57,7 +57,7 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api_write(
         Method::Put,
         "/v1/cluster/archive/acl",
-        "Restore single policies, roles, tokens and tenants",
+        "Restore single policies, roles, tokens, tenants, services and prepared queries",
     )
     .permission(RequiredPermission::Management)
     .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
@@ -94,8 +94,10 @@ const ALLOW_CLUSTER_CHANGE: Param =
     Param::flag("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
 const ALLOW_DATACENTER_CHANGE: Param =
     Param::flag("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
-const ONLY_ACL_OBJECTS: Param =
-    Param::new("only", "`policy:NAME`, `role:NAME`, `token:ACCESSOR` or `tenant:NAME`; may be repeated.");
+const ONLY_ACL_OBJECTS: Param = Param::new(
+    "only",
+    "`policy:NAME`, `role:NAME`, `token:ACCESSOR`, `tenant:NAME`, `service:NAME` or `query:NAME`; may be repeated.",
+);
 
 impl Object<'_> for BackupReport {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
@@ -274,7 +276,8 @@ async fn trial_restore(
 /// `PUT /v1/cluster/archive/acl`.
 async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
-    let names: Vec<String> = request.query.all_texts("only").collect();
+    let (catalog_names, names): (Vec<String>, Vec<String>) =
+        request.query.all_texts("only").partition(|name| backup::is_catalog_object(name));
     let trial = trial_restore(context, request, body).await?;
     let tenant_names: Vec<&str> = names.iter().filter_map(|name| name.strip_prefix(TENANT_PREFIX)).collect();
     let acl_names: Vec<String> = names.iter().filter(|name| !name.starts_with(TENANT_PREFIX)).cloned().collect();
@@ -289,7 +292,12 @@ async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Up
         let archive = trial.restored.store().view()?;
         AclSelection::select_by_names(&archive, &here, &acl_names, context.host.clock.wall().as_millis())?
     };
-    let restored: Vec<_> = selection.differences.iter().cloned().chain(tenants.iter().map(deleted_tenant)).collect();
+    let catalog = {
+        let here = context.view(Consistency::Leader).await?;
+        CatalogSelection::select_by_names(&trial.restored.store().view()?, &here, &catalog_names)?
+    };
+    let mut restored: Vec<_> =
+        selection.differences.iter().cloned().chain(tenants.iter().map(deleted_tenant)).collect();
     if !dry_run && !restored.is_empty() {
         if !matches!(request.client, Client::AdminSocket(_)) {
             return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
@@ -300,6 +308,14 @@ async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Up
         attempt.record_result(&written);
         written?;
     }
+    if !dry_run && !catalog.differences.is_empty() {
+        let what = format!("restored {} from archive {}", catalog_names.join(", "), trial.archive_info.id);
+        let attempt = AuditedOperation::begin(context, request, event::CATALOG_RESTORE, what);
+        let written = catalog.restore(&context.cluster.consensus).await.map_err(ApiError::from);
+        attempt.record_result(&written);
+        written?;
+    }
+    restored.extend(catalog.differences);
     Ok(request.respond_json(&AclRestoreResponse { dry_run, restored }))
 }
 
@@ -337,6 +353,18 @@ impl From<AclSelectionError> for ApiError {
             | AclSelectionError::LinkedObjectMissing { .. } => {
                 ApiError::conflict(format!("{error}; nothing was changed"))
             }
+        }
+    }
+}
+
+impl From<CatalogSelectionError> for ApiError {
+    fn from(error: CatalogSelectionError) -> ApiError {
+        match error {
+            CatalogSelectionError::State(source) => source.into(),
+            CatalogSelectionError::Decode(_) => ApiError::refused_with_500(chain(&error)),
+            CatalogSelectionError::NotInArchive { .. }
+            | CatalogSelectionError::NameInUse { .. }
+            | CatalogSelectionError::CheckIdInUse { .. } => ApiError::conflict(format!("{error}; nothing was changed")),
         }
     }
 }
@@ -545,7 +573,9 @@ async fn plan_restore(
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
     }
     coverage.left_behind.extend(acl_plan.left_behind(&archived, &current)?);
-    let instances_restored = backup::missing_instances(&archived, &current)?;
+    if !is_of_other_cluster {
+        acl_not_restored.extend(backup::deleted_catalog_objects(&archived, &current)?);
+    }
     let response = RestoreResponse {
         archive: archive_info.clone(),
         cluster_id: uuid::Uuid::from_bytes(own_cluster_id).to_string(),
@@ -560,7 +590,7 @@ async fn plan_restore(
         tokens,
         tokens_left_out,
         datacenter: datacenter.to_owned(),
-        coverage: RestoreCoverage { acl_not_restored, instances_restored, ..coverage },
+        coverage: RestoreCoverage { acl_not_restored, ..coverage },
     };
     Ok(RestorePlan { response, acl_plan, settings })
 }

@@ -107,11 +107,15 @@ impl PreparedRestore {
             self.settings.apply(consensus).await?;
             changes.end(RestorePart::Settings, true);
         }
-        changes.begin(RestorePart::Registrations);
-        let is_of_other_cluster = self.origin.cluster_id != Some(consensus.identity().cluster_id);
-        let registrations = backup::restore_registrations(consensus, restored.store(), is_of_other_cluster).await?;
-        changes.end(RestorePart::Registrations, registrations.writes > 0);
-        Ok(RestoredCounts { services: registrations.services, tenants: self.add_missing_tenants(changes).await? })
+        let mut services = 0;
+        // The cluster's own archive has only registrations that are still there, or that were removed since.
+        if self.origin.cluster_id != Some(consensus.identity().cluster_id) {
+            changes.begin(RestorePart::Registrations);
+            let registrations = backup::restore_registrations(consensus, restored.store()).await?;
+            changes.end(RestorePart::Registrations, registrations.writes > 0);
+            services = registrations.services;
+        }
+        Ok(RestoredCounts { services, tenants: self.add_missing_tenants(changes).await? })
     }
 
     async fn add_missing_tenants(&self, changes: &mut RestoreChanges) -> Result<u64, RestoreError> {
