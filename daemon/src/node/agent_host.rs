@@ -3,6 +3,7 @@
 //!
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
 
+use super::last_registrations::LastRegistrations;
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::power_off;
 use super::reload::{ReloadHandle, Reloader};
@@ -62,6 +63,7 @@ pub struct RunningAgent {
     upstream: Upstream,
     catalog: Arc<RemoteCatalog>,
     pending_changes: PendingChanges,
+    last_registrations: LastRegistrations,
     /// `None` until the host has lost its place in the cluster.
     departure_handler: watch::Receiver<Option<DepartureHandler>>,
     tasks: TaskTracker,
@@ -238,13 +240,16 @@ impl StartingAgent {
         tasks.spawn(self_check::watch_host(&host, http_runtime, &config.storage.data_dir, &stop));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
         spawn_background_tasks(&config, &catalog, &upstream, &host.faults, &tasks, &stop);
+        let last_registrations = LastRegistrations::new(&config.storage.data_dir, &identity);
         let server_search = ServerSearch::new(&config, &host, identity, agent_tls.files().cloned(), upstream.clone());
         let watcher = DepartureWatcher { server_search, join_requests, is_leaving, has_rebooted };
-        let departure_handler = watcher.spawn(catalog.clone(), host.datacenter.clone(), &tasks, &stop);
+        let departure_handler =
+            watcher.spawn(catalog.clone(), last_registrations.clone(), host.datacenter.clone(), &tasks, &stop);
         Ok(RunningAgent {
             upstream,
             catalog,
             pending_changes,
+            last_registrations,
             departure_handler,
             tasks,
             stop,
@@ -337,6 +342,7 @@ impl DepartureWatcher {
     fn spawn(
         self,
         catalog: Arc<RemoteCatalog>,
+        last_registrations: LastRegistrations,
         datacenter: Datacenter,
         tasks: &TaskTracker,
         stop: &CancellationToken,
@@ -355,7 +361,11 @@ impl DepartureWatcher {
             server_search.run(join_requests).await;
             departure_by_join.send_replace(Some(RunningAgent::on_joined_other_cluster));
         }));
+        tasks.spawn(
+            stop.clone().run_until_cancelled_owned(last_registrations.clone().remove_when_outdated(catalog.clone())),
+        );
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+            Box::pin(last_registrations.register_in_new_cluster(&upstream)).await;
             let is_clone = catalog.sync_until_refused(identity, &data_dir, &datacenter, has_rebooted).await;
             let handler: DepartureHandler = if is_clone {
                 RunningAgent::on_clone_detected
@@ -451,10 +461,9 @@ impl RunningAgent {
         ExitReason::LeftCluster
     }
 
-    /// An operator let the host join another cluster, after it had lost its servers.
+    /// An operator let the host join another cluster, after it had lost its servers. Its queued changes follow its registrations there.
     fn on_joined_other_cluster(&self) -> ExitReason {
         tracing::warn!("this host has joined another cluster, and starts again");
-        self.discard_pending_changes(PendingChanges::delete_and_close);
         ExitReason::RestartToJoin
     }
 
@@ -532,6 +541,11 @@ impl RunningAgent {
         self.tasks.close();
         self.upstream.disconnect();
         self.tasks.wait().await;
+        if AgentIdentity::load(&self.config.storage.data_dir).is_ok_and(|identity| identity.is_none()) {
+            self.last_registrations.remove();
+        } else {
+            self.last_registrations.store(&self.catalog);
+        }
         if end == ExitReason::Requested {
             self.catalog.record_stop(&self.config.storage.data_dir);
         }

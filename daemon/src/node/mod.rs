@@ -17,6 +17,7 @@ mod formation;
 mod former_members;
 mod handler;
 mod host_address;
+mod last_registrations;
 mod listen;
 mod member_address;
 mod member_file;

@@ -72,6 +72,7 @@ mod reload;
 mod replacing;
 mod request_path;
 mod restore_mistakes;
+mod restored_catalog;
 mod restored_locks;
 mod second_cluster;
 mod second_site;
