@@ -21,7 +21,6 @@ use crate::http::proxy::response_cache::{CacheHit, FromOtherDatacenter, RESPONSE
 use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
 use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
-use crate::requester::Requester;
 use crate::upstream::difference::SharedDigest;
 use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
@@ -85,10 +84,7 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
             body
         };
         let request = upstream_request(route.method, request, body);
-        // Dropping the request resets its stream, which tells the server that the client has given up.
-        let sent =
-            Requester::current().unless_given_up(Box::pin(via.relay.send(request, BUFFERED_BYTES_MAX, None))).await;
-        return sent.unwrap_or(Err(RelayError::ConnectionLost)).map_err(failed);
+        return Box::pin(via.relay.send(request, BUFFERED_BYTES_MAX, None)).await.map_err(failed);
     };
     let answered = match read.wait_mode {
         WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(via, &read).await,

@@ -482,10 +482,8 @@ impl Catalog for RemoteCatalog {
             let mut request = upstream::build_request(Method::PUT, &path, command).expect("the path is valid");
             let exchange = self.offer_difference(&mut request);
             let began = Instant::now();
-            let requester = Requester::current();
-            let response = requester.unless_given_up(Box::pin(self.send(request))).await;
-            let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))??;
-            requester.mark_started();
+            let response = Box::pin(self.send(request)).await?;
+            Requester::current().mark_started();
             let index = write_index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // If the new rows are unreadable, the outcome is reported as unknown: the change was made, but this host cannot show it yet.
             let rows =

@@ -2,19 +2,21 @@
 
 use super::connection::SendFailure;
 use super::dialer::Dialer;
-use super::{Body, UpstreamError, leader_address_request};
+use super::{Body, UpstreamError, leader_address_request, read_full_response, time_since_boot};
 use crate::tls::AgentProtocol;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::rt::Executor as _;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use konsul_api::sync::lock;
 use socket2::SockRef;
 use std::error::Error as _;
 use std::io::{self, ErrorKind};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 /// The streams that a server accepts on one connection. The limits of an agent add up to less, so no request waits for a stream.
@@ -35,6 +37,9 @@ const OTHER_REQUESTS_MAX: usize = 4_096;
 const PING_INTERVAL: Duration = Duration::from_millis(2_500);
 /// Twice the time limit of a heartbeat, because a ping may wait behind long bodies.
 const PING_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// A write is sent only if the server has responded within this time. Pings and heartbeats take seconds to notice a cut, and TCP would
+/// deliver the write when the network returns, perhaps after its client has written a newer value elsewhere.
+const SILENCE_BEFORE_WRITE_MAX: Duration = Duration::from_millis(700);
 
 /// Carries requests to one server. Its connection closes when it is dropped and the last response is complete.
 pub(super) struct ServerChannel {
@@ -42,6 +47,10 @@ pub(super) struct ServerChannel {
     requests: http2::SendRequest<Body>,
     blocking_query_slots: Semaphore,
     other_request_slots: Semaphore,
+    /// When the last response arrived, in the time of [`time_since_boot`].
+    responded_at: Mutex<Duration>,
+    /// Held while a write tests the channel, so that writes that wait together share one request.
+    test_turn: AsyncMutex<()>,
 }
 
 impl ServerChannel {
@@ -79,6 +88,8 @@ impl ServerChannel {
             requests,
             blocking_query_slots: Semaphore::new(BLOCKING_QUERIES_MAX),
             other_request_slots: Semaphore::new(OTHER_REQUESTS_MAX),
+            responded_at: Mutex::new(time_since_boot()),
+            test_turn: AsyncMutex::new(()),
         })
     }
 
@@ -93,7 +104,27 @@ impl ServerChannel {
     }
 
     pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, SendFailure> {
-        Ok(self.requests.clone().try_send_request(request).await?)
+        let response = self.requests.clone().try_send_request(request).await?;
+        *lock(&self.responded_at) = time_since_boot();
+        Ok(response)
+    }
+
+    /// Returns whether this host hears the server. After a silence, that takes a harmless request, which fails if the channel ends.
+    pub(super) async fn is_server_heard(&self) -> bool {
+        self.has_recent_response() || Box::pin(self.test()).await
+    }
+
+    fn has_recent_response(&self) -> bool {
+        time_since_boot().saturating_sub(*lock(&self.responded_at)) < SILENCE_BEFORE_WRITE_MAX
+    }
+
+    async fn test(&self) -> bool {
+        let _turn = self.test_turn.lock().await;
+        if self.has_recent_response() {
+            return true;
+        }
+        let Ok(response) = self.send(leader_address_request()).await else { return false };
+        read_full_response(response).await.is_ok()
     }
 }
 

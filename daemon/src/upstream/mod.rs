@@ -19,6 +19,7 @@ mod request;
 mod servers;
 mod silent_channels;
 
+use crate::requester::Requester;
 use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
@@ -44,7 +45,7 @@ pub use link_grant::LinkGrant;
 pub use nearness::known_server_count;
 pub use release_probe::{FRAMED_DNS_REPLY_TYPE, is_framed_dns_reply, runs_unsupported_release};
 pub use request::{Body, LEADER_PATH, RENEW_SESSION_PATH, build_request, clone_if_buffered};
-use request::{clone_if_idempotent, leader_address_request};
+use request::{clone_if_idempotent, leader_address_request, may_replace_data};
 use servers::RankedServers;
 use silent_channels::SilentChannels;
 use std::collections::{BTreeSet, HashMap};
@@ -395,7 +396,8 @@ impl Upstream {
     }
 
     /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost or this host has left
-    /// its server, it is sent once more if that does no harm.
+    /// its server, it is sent once more if that does no harm. A write is sent only to a server that this host hears, and only while its
+    /// client waits.
     pub fn send(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Incoming>, UpstreamError>> {
         self.send_with_retries(request, true)
     }
@@ -407,9 +409,16 @@ impl Upstream {
         is_limited: bool,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let mut spare_copy = clone_if_idempotent(&request);
+        let is_write = spare_copy.is_none() && may_replace_data(&request);
+        let requester = if is_write { Requester::current() } else { Requester::default() };
+        let given_up = || UpstreamError::NoServer { why: "the client has given up waiting".to_owned() };
         for _ in 0..SEND_ATTEMPTS_MAX {
-            let channel = self.channel().await?;
+            let channel = requester.unless_given_up(self.channel()).await.ok_or_else(given_up)??;
             let _slot = if is_limited { Some(channel.acquire_slot(self.is_for_blocking_queries)?) } else { None };
+            if is_write && !requester.unless_given_up(channel.is_server_heard()).await.ok_or_else(given_up)? {
+                self.state().discard_channel(&channel);
+                continue;
+            }
             // A repeatable request is abandoned when this host switches servers, because a server that is cut off would hold it for
             // `raft.hold`. Blocking queries follow this host by themselves.
             let may_follow = spare_copy.is_some() && !self.is_for_blocking_queries;
@@ -417,7 +426,8 @@ impl Upstream {
                 let moved = self.server_switch_token();
                 moved.run_until_cancelled(channel.send(request)).await.unwrap_or(Err(SendFailure::StreamReset))
             } else {
-                channel.send(request).await
+                // Dropping the request resets its stream, from which the server learns that the client has given up.
+                requester.unless_given_up(channel.send(request)).await.ok_or(UpstreamError::LostAfterSend)?
             };
             request = match sent {
                 Ok(response) => {

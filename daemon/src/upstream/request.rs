@@ -33,6 +33,12 @@ pub(super) fn leader_address_request() -> Request<Body> {
     build_request(Method::GET, LEADER_PATH, Bytes::new()).expect("the path is valid")
 }
 
+/// Returns whether the request could replace newer data if it arrived late. Internal requests with `POST`, such as DNS queries, cannot.
+pub(super) fn may_replace_data(request: &Request<Body>) -> bool {
+    let is_internal_call = request.method() == Method::POST && request.uri().path().starts_with("/v1/internal/");
+    !request.method().is_safe() && !is_internal_call
+}
+
 /// Returns a copy of a request that may be processed twice.
 pub(super) fn clone_if_idempotent(request: &Request<Body>) -> Option<Request<Body>> {
     let is_read = request.method() == Method::GET && request.body().is_end_stream();
