@@ -1,11 +1,15 @@
 //! Writes that wait while the daemon, its leader or its server is away.
 
-use crate::support::agents::{agents, wait_ready, with_agent};
+use crate::support::agents::{agents, join, token_of, wait_ready, with_agent};
 use crate::support::wait::ensure;
-use crate::support::{Node, Options, wait_until};
+use crate::support::{Cluster, Node, Options, Timing, joined_cluster, konsulctl, net, own_address, skip, wait_until};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Longer than the age from which a request counts as having waited.
@@ -32,10 +36,12 @@ fn send<S: Write>(mut stream: S, request: &[u8]) -> S {
 }
 
 fn connect(host: &Node) -> TcpStream {
-    let stream = TcpStream::connect(host.http).unwrap();
+    connect_to(host.http)
+}
+
+fn connect_to(address: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(address).unwrap();
     rustix::net::sockopt::set_socket_send_buffer_size(&stream, 4 * LARGE_BYTES).unwrap();
-    // Urgent data then spoils the response. curl takes it for an error, too.
-    rustix::net::sockopt::set_socket_oobinline(&stream, true).unwrap();
     stream
 }
 
@@ -44,9 +50,62 @@ fn connect_as_admin(host: &Node) -> UnixStream {
 }
 
 fn half_closed(stream: TcpStream) -> TcpStream {
-    rustix::net::sockopt::set_socket_oobinline(&stream, false).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     stream
+}
+
+type TlsStream = StreamOwned<ClientConnection, TcpStream>;
+
+/// The HTTPS port of a server.
+struct TlsPort {
+    address: SocketAddr,
+    config: Arc<ClientConfig>,
+}
+
+impl TlsPort {
+    fn open(cluster: &Cluster, server: &Node) -> TlsPort {
+        let address = own_address();
+        server.replace_in_config("[http]\n", &format!("[https]\nlisten = [\"{address}\"]\n[http]\n"));
+        server.terminate();
+        server.start();
+        cluster.wait_healthy();
+        let exported = konsulctl::run_ok(server, "ca export");
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(exported.as_bytes()).map(Result::unwrap));
+        let config = ClientConfig::builder_with_provider(konsuld::tls::crypto_provider());
+        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        TlsPort { address, config: Arc::new(config.with_no_client_auth()) }
+    }
+
+    /// Returns a connection that has completed a write.
+    fn connect(&self) -> TlsStream {
+        let session = ClientConnection::new(self.config.clone(), "localhost".try_into().unwrap()).unwrap();
+        let mut stream = send(StreamOwned::new(session, connect_to(self.address)), &put("kept/key", 1));
+        assert_served(&mut stream);
+        stream
+    }
+}
+
+/// Ends the input as Python's asyncio does, which keeps TCP open.
+fn with_close_notify(mut stream: TlsStream) -> TlsStream {
+    stream.conn.send_close_notify();
+    stream.flush().unwrap();
+    stream
+}
+
+#[track_caller]
+fn assert_status(stream: &mut dyn Read, expected: &[u16]) {
+    let mut start = [0; 12];
+    stream.read_exact(&mut start).unwrap();
+    let start = String::from_utf8_lossy(&start);
+    assert!(expected.iter().any(|status| start == format!("HTTP/1.1 {status}")), "{start}");
+}
+
+fn wait_no_leader(host: &Node) {
+    wait_until("no leader is known", || {
+        let leader = host.get("/v1/status/leader").map_err(|error| error.to_string())?;
+        ensure(leader.text().trim() == "\"\"", leader.to_string())
+    });
 }
 
 fn assert_served(stream: &mut dyn Read) {
@@ -72,7 +131,7 @@ fn assert_nothing_was_started(host: &Node, server: &Node) {
 }
 
 #[test]
-fn a_write_is_started_only_if_its_client_still_waits() {
+fn a_write_that_has_waited_in_the_kernel_is_started_only_if_its_input_is_open() {
     let cluster = agents(1, 1);
     let server = &cluster.nodes[0];
     for host in [&cluster.spare[0], server] {
@@ -89,8 +148,9 @@ fn a_write_is_started_only_if_its_client_still_waits() {
         let mut waiting: Vec<Box<dyn Read>> = vec![Box::new(send(admin(), &put("waits/admin", 1)))];
         for bytes in [1, LARGE_BYTES] {
             waiting.push(Box::new(send(connect(host), &put("waits/open", bytes))));
-            waiting.push(Box::new(half_closed(send(connect(host), &put("waits/half-closed", bytes)))));
         }
+        let [mut small, mut large] =
+            [1, LARGE_BYTES].map(|bytes| half_closed(send(connect(host), &put("gone/half-closed", bytes))));
         waiting.push(Box::new(send(connect(host), &chunked_put("waits/chunked"))));
         let half_closed_admin = send(admin(), &put("waits/admin", 1));
         half_closed_admin.shutdown(Shutdown::Write).unwrap();
@@ -98,7 +158,73 @@ fn a_write_is_started_only_if_its_client_still_waits() {
         std::thread::sleep(ABSENCE);
         host.resume();
         waiting.iter_mut().for_each(|stream| assert_served(stream));
+        assert_status(&mut small, &[503]);
+        // An agent has begun to forward a large body, so it does not know the outcome.
+        assert_status(&mut large, &[503, 504]);
         assert_nothing_was_started(host, server);
+    }
+}
+
+#[test]
+fn close_notify_ends_the_input_of_a_write_that_has_waited() {
+    let cluster = joined_cluster(Options { nodes: 3, raft: LONG_HOLD, ..Options::default() });
+    let port = TlsPort::open(&cluster, &cluster.nodes[0]);
+    let server = &cluster.nodes[0];
+    if cluster.leader() == 0 {
+        konsulctl::run_ok(server, "cluster transfer-leadership");
+    }
+    // The second body is larger than what TLS reads ahead.
+    let requests =
+        [put("gone/small", 1), put("gone/medium", 30 << 10), put("gone/large", LARGE_BYTES), DELETE_TREE.to_vec()];
+    let connect_all = || requests.iter().map(|request| (port.connect(), request)).collect::<Vec<_>>();
+
+    let connections = connect_all();
+    let open = port.connect();
+    server.pause();
+    let mut gone: Vec<_> =
+        connections.into_iter().map(|(stream, request)| with_close_notify(send(stream, request))).collect();
+    let mut open = send(open, &put("waits/open", 1));
+    std::thread::sleep(ABSENCE);
+    server.resume();
+    gone.iter_mut().for_each(|stream| assert_status(stream, &[503]));
+    assert_served(&mut open);
+
+    let connections = connect_all();
+    cluster.nodes[1..].iter().for_each(Node::kill9);
+    wait_no_leader(server);
+    let gone: Vec<_> = connections.into_iter().map(|(stream, request)| send(stream, request)).collect();
+    let mut open = send(open, &put("waits/open", 1));
+    std::thread::sleep(ABSENCE);
+    gone.into_iter().for_each(|stream| assert_status(&mut with_close_notify(stream), &[500]));
+    cluster.nodes[1..].iter().for_each(Node::start);
+    assert_served(&mut open);
+    assert_nothing_was_started(server, server);
+}
+
+#[test]
+fn a_host_that_does_not_hear_the_cluster_forwards_no_write() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let options = Options { nodes: 3, spare: 1, net: true, timing: Timing::Lan, raft: LONG_HOLD, ..Options::default() };
+    let cluster = joined_cluster(options);
+    let agent = &cluster.spare[0];
+    join(agent, &token_of(&cluster.nodes[0]));
+    let follower = cluster.followers()[0];
+    // The network counts its hosts from 1.
+    for (host, number) in [(agent, 4), (&cluster.nodes[follower], follower + 1)] {
+        wait_ready(host);
+        assert_served(&mut send(connect(host), &put("kept/key", 1)));
+        let others = (1..=4).filter(|other| *other != number);
+        cluster.net().cut(&others.flat_map(|other| [(number, other), (other, number)]).collect::<Vec<_>>());
+        // The cut ends before TCP or a heartbeat closes the connection, which would then deliver what it holds.
+        std::thread::sleep(ABSENCE);
+        let gone = [&put("gone/small", 1), DELETE_TREE].map(|request| half_closed(send(connect(host), request)));
+        let mut waiting = send(connect(host), &put("waits/open", 1));
+        gone.into_iter().for_each(|mut stream| assert_status(&mut stream, &[500]));
+        cluster.net().heal();
+        assert_served(&mut waiting);
+        assert_nothing_was_started(host, host);
     }
 }
 
@@ -113,17 +239,18 @@ fn a_write_that_is_given_up_during_an_election_is_not_started() {
     let mut gone: Vec<Box<dyn Read>> = Vec::new();
     let mut waiting = Vec::new();
     for host in hosts {
-        wait_until("no leader is known", || {
-            let leader = host.get("/v1/status/leader").map_err(|error| error.to_string())?;
-            ensure(leader.text().trim() == "\"\"", leader.to_string())
-        });
+        wait_no_leader(host);
         for request in [&put("gone/small", 1), &put("gone/large", LARGE_BYTES), DELETE_TREE] {
             gone.push(Box::new(send(connect(host), request)));
         }
-        gone.push(Box::new(half_closed(send(connect(host), &put("gone/half-closed", 1)))));
+        // An agent has forwarded the write, so it does not know the outcome.
+        let refusal = if host.name == server.name { 500 } else { 504 };
+        assert_status(&mut half_closed(send(connect(host), &put("gone/half-closed", 1))), &[refusal]);
+        let mut admin = send(connect_as_admin(host), &put("gone/half-closed", 1));
+        admin.shutdown(Shutdown::Write).unwrap();
+        assert_status(&mut admin, &[refusal]);
         gone.push(Box::new(send(connect_as_admin(host), &put("gone/admin", 1))));
         waiting.push(send(connect(host), &put("waits/open", 1)));
-        waiting.push(half_closed(send(connect(host), &put("waits/half-closed", 1))));
     }
     std::thread::sleep(ABSENCE);
     drop(gone);
@@ -170,6 +297,7 @@ fn a_write_that_is_given_up_while_an_agent_has_no_server_is_not_sent() {
     server.terminate();
     let gone = [1, LARGE_BYTES].map(|bytes| send(connect(agent), &put(&format!("gone/{bytes}"), bytes)));
     let mut waiting = send(connect(agent), &put("waits/large", LARGE_BYTES));
+    assert_status(&mut half_closed(send(connect(agent), &put("gone/half-closed", 1))), &[500]);
     std::thread::sleep(ABSENCE);
     drop(gone);
     std::thread::sleep(2 * ABSENCE);

@@ -138,7 +138,7 @@ fn a_transaction_supports_get_or_empty_and_only_the_default_namespace() {
     assert!(refused.status == 400 && text(&refused).contains("unknown partition \"p\""), "{}", text(&refused));
 }
 
-/// Begins requests that stay incomplete until the returned connections are dropped, and waits until `count` of them have their memory.
+/// Begins requests that stay incomplete until the returned connections are dropped, and waits until they have `count` quarters of the memory.
 /// Metrics also reserve some, so a request that comes at the same time may be refused.
 fn start_uploads(node: &Node, count: u32, head: &str) -> Vec<TcpStream> {
     let mut begun = Vec::new();
@@ -153,6 +153,36 @@ fn start_uploads(node: &Node, count: u32, head: &str) -> Vec<TcpStream> {
         ensure(missing == 0, format!("{reserved} bytes are reserved"))
     });
     begun
+}
+
+#[test]
+fn long_request_heads_count_towards_the_http_memory_limit() {
+    let cluster = single_node("buffer_bytes_max = \"1MiB\"\n");
+    let node = &cluster.nodes[0];
+    let padding = format!("Host: n\r\nX-Padding: {}\r\n", "p".repeat(60_000));
+    let unfinished = format!("GET /v1/kv/a HTTP/1.1\r\n{padding}");
+    let blocking = format!("GET /v1/kv/a?index=1000000 HTTP/1.1\r\n{padding}\r\n");
+    // Also waits until the server has closed the connection, which frees the buffer of the head.
+    let response_to_long_head = || {
+        let mut stream = TcpStream::connect(node.http).unwrap();
+        stream.write_all(format!("{unfinished}\r\n").as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    };
+    for head in [&unfinished, &blocking] {
+        let begun = start_uploads(node, 3, head);
+        let response = response_to_long_head();
+        assert!(response.starts_with("HTTP/1.1 429") && response.ends_with("`http.buffer_bytes_max`"), "{response}");
+        assert_eq!(send_request(node, "PUT", "/v1/kv/small", &[b'v'; 20_000]).body, b"true");
+        drop(begun);
+        wait_until("the memory is free again", || {
+            let reserved = node.metric("konsul_http_buffer_bytes", "")?;
+            ensure(reserved == 0.0, format!("{reserved} bytes are reserved"))
+        });
+    }
+    let response = response_to_long_head();
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The memory budget that the request bodies and responses of all clients share, regardless of how slowly the clients read.
+//! The memory budget that the requests and responses of all clients share, regardless of how slowly the clients read.
 //!
 //! A reservation belongs to the bytes that it was reserved for ([`Reservation::attach`]) and is returned with them. A response that many
 //! clients read counts once, and a response that waits in the queue of a connection still counts.
@@ -51,7 +51,7 @@ pub(crate) struct Reservation {
 /// The error when the budget is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "request bodies and responses use {used_bytes} bytes of this node's memory, the limit is {bytes_max}; retry later, or raise \
+    "requests and responses use {used_bytes} bytes of this node's memory, the limit is {bytes_max}; retry later, or raise \
      `http.buffer_bytes_max`"
 )]
 pub(crate) struct MemoryFull {

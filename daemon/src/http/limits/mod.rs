@@ -34,7 +34,7 @@ pub struct HttpLimits {
     pub batch_ops_max: usize,
     /// The largest snapshot archive that can be restored.
     pub restore_bytes_max: u64,
-    /// Memory for request bodies and responses. A request that exceeds it gets 429. `None`: a part of the memory that the process may use.
+    /// Memory for requests and responses. A request that exceeds it gets 429. `None`: a part of the memory that the process may use.
     pub buffer_bytes_max: Option<usize>,
     /// The most blocking queries that wait at the same time. Further ones get 429.
     pub watches_max: usize,

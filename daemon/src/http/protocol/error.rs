@@ -101,7 +101,7 @@ pub(crate) enum ApiError {
     #[error("read the request body")]
     ReadBody {
         #[source]
-        source: RequestBodyError,
+        source: hyper::Error,
     },
     #[error("{operation} in {dir}")]
     TempFileIo {
@@ -162,6 +162,15 @@ fn propose_error_text(error: &NotCommitted) -> String {
 impl From<JoinError> for ApiError {
     fn from(error: JoinError) -> ApiError {
         ApiError::Unexpected { what: error.to_string() }
+    }
+}
+
+impl From<RequestBodyError> for ApiError {
+    fn from(error: RequestBodyError) -> ApiError {
+        match error {
+            RequestBodyError::Receive(source) => ApiError::ReadBody { source },
+            RequestBodyError::GivenUp => ApiError::given_up(),
+        }
     }
 }
 
@@ -276,8 +285,11 @@ impl ApiError {
         ApiError::new(StatusCode::GATEWAY_TIMEOUT, text)
     }
 
+    /// Returned for a write that has waited, and whose client has closed its side. That client may still read the response.
     pub(crate) fn given_up() -> ApiError {
-        ApiError::timed_out("the request was not started, because its client has left")
+        let text = "the write was not processed, because it had to wait and the client has closed its side of the \
+                    connection; send it again, and keep the connection open";
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
     /// The node is in no cluster yet, or not connected to it, so it can answer hardly any request.

@@ -1,4 +1,4 @@
-//! The body of a request as it arrives. Its end can be withheld, so that a write whose client has given up stays incomplete.
+//! The body of a request as it arrives. If the client of a write has given up, an error replaces its end, so that the write stays incomplete.
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -6,8 +6,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Returns whether the client still waits. It is first polled when the whole body has arrived.
-pub(crate) type ClientCheck = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
+/// Returns whether the client has given up. It is called when the whole body has arrived.
+pub(crate) type GiveUpCheck = Box<dyn FnOnce() -> bool + Send + Sync>;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestBodyError {
@@ -19,14 +19,12 @@ pub(crate) enum RequestBodyError {
 
 pub(crate) struct RequestBody {
     incoming: Incoming,
-    check: Option<ClientCheck>,
-    /// The last frame, while the check runs.
-    withheld: Option<Frame<Bytes>>,
+    check: Option<GiveUpCheck>,
 }
 
 impl RequestBody {
-    pub(crate) fn new(incoming: Incoming, check: Option<ClientCheck>) -> RequestBody {
-        RequestBody { incoming, check, withheld: None }
+    pub(crate) fn new(incoming: Incoming, check: Option<GiveUpCheck>) -> RequestBody {
+        RequestBody { incoming, check }
     }
 }
 
@@ -47,26 +45,21 @@ impl Body for RequestBody {
     type Error = RequestBodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, RequestBodyError>>> {
-        let RequestBody { incoming, check, withheld } = self.get_mut();
-        let Some(is_waiting) = check else { return Pin::new(incoming).poll_frame(cx).map_err(Into::into) };
-        if withheld.is_none() {
-            // The end of a chunked body shows only after its last frame. It then stands for an empty one.
-            match ready!(Pin::new(&mut *incoming).poll_frame(cx)).transpose()? {
-                Some(frame) if frame.is_data() && !incoming.is_end_stream() => return Poll::Ready(Some(Ok(frame))),
-                last => *withheld = Some(last.unwrap_or_else(|| Frame::data(Bytes::new()))),
-            }
+        let RequestBody { incoming, check } = self.get_mut();
+        let frame = ready!(Pin::new(&mut *incoming).poll_frame(cx)).transpose()?;
+        // The end of a chunked body shows only after its last frame.
+        let is_last = !frame.as_ref().is_some_and(Frame::is_data) || incoming.is_end_stream();
+        if is_last && check.take().is_some_and(|has_given_up| has_given_up()) {
+            return Poll::Ready(Some(Err(RequestBodyError::GivenUp)));
         }
-        let is_waiting = ready!(is_waiting.as_mut().poll(cx));
-        *check = None;
-        let last = withheld.take();
-        Poll::Ready(if is_waiting { last.map(Ok) } else { Some(Err(RequestBodyError::GivenUp)) })
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.withheld.is_none() && self.incoming.is_end_stream()
+        self.incoming.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.withheld.is_some() { SizeHint::default() } else { self.incoming.size_hint() }
+        self.incoming.size_hint()
     }
 }

@@ -180,7 +180,7 @@ impl Upload {
                 self.body = None;
                 return Ok(None);
             };
-            if let Ok(data) = frame.map_err(|source| ApiError::ReadBody { source })?.into_data() {
+            if let Ok(data) = frame?.into_data() {
                 self.received_bytes += to_u64(data.len());
                 return Ok(Some(data));
             }

@@ -1,7 +1,7 @@
 //! Serves the HTTP/2 connection that the requests of an agent share.
 
 use super::Server;
-use super::abandoned::{LendSocket as _, WAITED_THRESHOLD, has_backlog};
+use super::abandoned::{ClientSocket as _, WAITED_THRESHOLD, has_backlog};
 use super::shared_stream::SharedStream;
 use crate::http::pipeline;
 use crate::http::protocol::body::Body;
@@ -54,7 +54,7 @@ impl Backlog {
         let mut polled_at = Instant::now();
         poll_fn(|cx| {
             let now = Instant::now();
-            if now - polled_at >= WAITED_THRESHOLD && stream.with_socket(has_backlog) {
+            if now - polled_at >= WAITED_THRESHOLD && stream.inspect(|stream| has_backlog(stream.socket())) {
                 *lock(&self.read_at) = Some(now);
             }
             polled_at = now;

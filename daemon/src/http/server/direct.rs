@@ -12,7 +12,7 @@
 //! `PUT`, a supported path, and no headers about the connection. The pipeline produces the responses, as for all requests. This module does
 //! not depend on keys, consistency or rate limits.
 
-use super::abandoned::{ClientProbe, Presence};
+use super::abandoned::watch_write;
 use super::direct_stream::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
@@ -106,8 +106,8 @@ pub(super) async fn serve<W: DirectStream>(
         let Some((mut parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
-        // A write whose client may have given up goes to the library, whose handler finds that out.
-        if parts.method == Method::PUT && Presence::at_start(stream.socket()) != Presence::Waiting {
+        // A write whose client has given up goes to the library, whose handler refuses it.
+        if parts.method == Method::PUT && stream.has_request_waited() && stream.has_input_ended() {
             return ServeOutcome::HandOff(stream, unread.freeze());
         }
         unread.advance(head_bytes);
@@ -149,8 +149,7 @@ async fn await_response(
     let reply = pipeline::handle_buffered(server.node(), &server.metrics, client, parts, body);
     tokio::pin!(reply);
     if parts.method == Method::PUT {
-        let socket = stream.socket();
-        let watched = async { ClientProbe::default().watch_write(&socket, reply).await };
+        let watched = watch_write(|| stream.has_input_ended(), reply);
         // On the heap, so that the future of an idle watcher stays small.
         return Box::pin(server.force_close.run_until_cancelled(watched)).await;
     }
@@ -281,7 +280,7 @@ async fn send(
 }
 
 /// Returns the head of a response, with space behind it for a small body. `is_last`: the connection is closed after the response.
-fn encode_head(response: &Response<Body>, is_last: bool) -> io::Result<Vec<u8>> {
+pub(super) fn encode_head(response: &Response<Body>, is_last: bool) -> io::Result<Vec<u8>> {
     let body_length = match response.body() {
         Body::Full(body) | Body::FullUnbudgeted(body) => Some(body.len()),
         Body::Stream(_) => None,

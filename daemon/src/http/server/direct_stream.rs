@@ -117,6 +117,10 @@ impl ClientSocket for TlsConnection {
     fn socket(&self) -> BorrowedFd<'_> {
         self.stream.socket()
     }
+
+    fn has_input_ended(&mut self) -> bool {
+        self.stream.has_input_ended()
+    }
 }
 
 impl DirectStream for TlsConnection {

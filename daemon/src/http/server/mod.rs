@@ -8,6 +8,7 @@ mod agent_streams;
 mod direct;
 mod direct_stream;
 mod half_close;
+mod head_memory;
 mod probe_thread;
 mod shared_stream;
 mod target_escaper;
@@ -19,7 +20,7 @@ pub use admin_socket::{AdminSocketError, bind as bind_admin_socket};
 use crate::checks::HostChecks;
 use crate::http::config::{AgentResources, ClusterHandles, HostContext, WaitingNode};
 use crate::http::context::{AgentNode, MemberContext, NodeState};
-use crate::http::limits::LiveLimits;
+use crate::http::limits::{LiveLimits, MemoryFull};
 use crate::http::pipeline::{self, RouteMetrics};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
@@ -31,10 +32,11 @@ use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
-use abandoned::{ClientProbe, ClientSocket, LendSocket as _, Presence};
+use abandoned::ClientSocket;
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
+use head_memory::HeadMemory;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
@@ -51,7 +53,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use timeouts::{RequestHeadTimer, SendTimer, TimedStream};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
@@ -448,27 +450,27 @@ struct RequestHandler<'c, S> {
     server: &'c Server,
     client: &'c Client,
     stream: &'c SharedStream<S>,
-    head_timer: &'c RequestHeadTimer,
+    head_memory: &'c HeadMemory,
     allowed_requests: AllowedRequests,
     /// Whether a part of the last request's body may be unread.
     has_unread_body: AtomicBool,
-    probe: Arc<ClientProbe>,
     pace: PaceMeter,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static> RequestHandler<'_, S> {
     /// Answers one request, unless it is a write whose client has given up. Sets `Connection: close` if no further request can follow.
     async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
-        let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
         let is_write = !request.method().is_safe();
-        if is_write && !self.probe.is_waiting(self.stream, self.stream.with_socket(Presence::at_start)).await {
+        let has_body = !request.body().is_end_stream();
+        let has_waited = is_write && self.stream.inspect(|stream| stream.has_request_waited());
+        if has_waited && self.stream.inspect(S::has_input_ended) {
             tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
             let mut response = ApiError::given_up().to_response(false);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            self.has_unread_body.store(has_body, Ordering::Relaxed);
             return response;
         }
-        let has_body = !request.body().is_end_stream();
         let may_wait = !has_body && half_close::is_blocking_query(request.uri());
         let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
         // Reading the body would ask the client to send it.
@@ -476,12 +478,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static> RequestH
         let unread_body = has_body.then(UnreadBody::default);
         let method = request.method().clone();
         self.pace.mark_request(&method, request.headers_mut());
-        let check = if is_write { self.probe.check_at_end_of(request.body(), self.stream) } else { None };
+        let check = (is_write && has_body).then(|| abandoned::check_at_end_of_body(self.stream.clone(), has_waited));
         let request = request.map(|body| RequestBody::new(body, check));
         let reply =
             pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, unread_body.clone()));
         let mut response = if is_write {
-            self.probe.watch_write(self.stream, reply).await
+            abandoned::watch_write(|| self.stream.inspect(S::has_input_ended), reply).await
         } else if may_wait {
             half_close::respond_while_connected(reply, self.stream.closed()).await
         } else {
@@ -495,7 +497,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static> RequestH
         };
         let is_refused = has_body && !response.status().is_success();
         self.has_unread_body.store(is_unread || is_refused, Ordering::Relaxed);
-        if is_last || is_unread || self.server.stop.is_cancelled() {
+        if is_last || is_unread || self.head_memory.is_reserved() || self.server.stop.is_cancelled() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response
@@ -514,22 +516,27 @@ async fn serve_connection<S>(
 {
     let head_timer = RequestHeadTimer::new();
     let send_timer = SendTimer::new();
-    let io = TokioIo::new(TimedStream::new(before, stream.clone(), head_timer.clone(), send_timer.clone()));
+    let head_memory = Arc::new(HeadMemory::new(server.host().limits.clone()));
+    let timed = TimedStream::new(before, stream.clone(), head_timer.clone(), head_memory.clone(), send_timer.clone());
     let handler = RequestHandler {
         server: &server,
         client: &client,
         stream: &stream,
-        head_timer: &head_timer,
+        head_memory: &head_memory,
         allowed_requests,
         has_unread_body: AtomicBool::new(false),
-        probe: Arc::default(),
         pace: PaceMeter::default(),
     };
     let service = service_fn(|request| {
         let handler = &handler;
-        async move { Ok::<_, Infallible>(handler.handle(request).await) }
+        // The library may read the body before it polls the future, and those bytes do not belong to the head.
+        let answering = head_timer.begin_request();
+        async move {
+            let _answering = answering;
+            Ok::<_, Infallible>(handler.handle(request).await)
+        }
     });
-    let connection = server.http1.serve_connection(io, service);
+    let connection = server.http1.serve_connection(TokioIo::new(timed), service);
     tokio::pin!(connection);
     let (mut head_max, send_max) = head_and_send_timeouts(&server.host().limits);
     let mut timeout_checks = ticker(head_max.min(send_max));
@@ -567,9 +574,31 @@ async fn serve_connection<S>(
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if is_malformed || handler.has_unread_body.load(Ordering::Relaxed) {
+    if let Some(full) = head_memory.refusal() {
+        server.refusal_metrics().memory_limit.inc();
+        let refusing = tokio::time::timeout(send_max, Box::pin(refuse_head(stream.clone(), full)));
+        server.force_close.run_until_cancelled(refusing).await;
+    } else if is_malformed || handler.has_unread_body.load(Ordering::Relaxed) {
         server.force_close.run_until_cancelled(stream.linger()).await;
     }
+}
+
+/// Answers a request whose head got no memory. The library cannot do that, because it has not parsed the request.
+async fn refuse_head<S: AsyncRead + AsyncWrite + Unpin>(
+    mut stream: SharedStream<S>,
+    full: MemoryFull,
+) -> io::Result<()> {
+    // The refusal would become a part of the previous response.
+    if stream.is_sending() {
+        return Ok(());
+    }
+    let error = ApiError::MemoryFull(full);
+    let mut message = direct::encode_head(&error.to_response(false), true)?;
+    message.extend_from_slice(error.to_string().as_bytes());
+    stream.write_all(&message).await?;
+    stream.shutdown().await?;
+    stream.linger().await;
+    Ok(())
 }
 
 /// Returns the time limits for the head of a request, and for reading a response.

@@ -1,13 +1,11 @@
 //! A connection that the HTTP library serves, shared with the request that is being answered, so that the request can detect whether
 //! the client has disconnected. This module does not depend on HTTP.
 
-use crate::http::server::abandoned::{ClientSocket, LendSocket};
 use crate::http::server::admission::ConnectionActivity;
 use bytes::{Buf as _, BytesMut};
 use konsul_api::sync::lock;
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -92,9 +90,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     }
 }
 
-impl<S: ClientSocket> LendSocket for SharedStream<S> {
-    fn with_socket<T>(&self, inspect: impl FnOnce(BorrowedFd<'_>) -> T) -> T {
-        inspect(lock(&self.state).stream.socket())
+impl<S> SharedStream<S> {
+    /// Lends the connection to a function that neither consumes its data nor waits.
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&mut S) -> T) -> T {
+        inspect(&mut lock(&self.state).stream)
+    }
+
+    /// Returns whether a part of a response may still be unsent.
+    pub(crate) fn is_sending(&self) -> bool {
+        lock(&self.state).is_sending
     }
 }
 

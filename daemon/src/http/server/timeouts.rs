@@ -1,12 +1,13 @@
 //! Measures how long a client takes to send the head of a request and to read a response.
 
+use super::head_memory::HeadMemory;
 use super::target_escaper::RequestTargetEscaper;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -18,6 +19,8 @@ pub(crate) struct RequestHeadTimer {
     created_at: Instant,
     /// `IDLE_SENTINEL`, `BUSY_SENTINEL`, or the time of the first byte in milliseconds since `created_at`.
     head_started_ms: AtomicU64,
+    /// The bytes that were read since the last request was answered.
+    head_bytes: AtomicUsize,
 }
 
 const IDLE_SENTINEL: u64 = u64::MAX;
@@ -93,17 +96,25 @@ pub(crate) struct ActiveRequestGuard<'c> {
 
 impl RequestHeadTimer {
     pub(crate) fn new() -> Arc<RequestHeadTimer> {
-        Arc::new(RequestHeadTimer { created_at: Instant::now(), head_started_ms: AtomicU64::new(IDLE_SENTINEL) })
+        Arc::new(RequestHeadTimer {
+            created_at: Instant::now(),
+            head_started_ms: AtomicU64::new(IDLE_SENTINEL),
+            head_bytes: AtomicUsize::new(0),
+        })
     }
 
-    fn record_read(&self) {
-        if self.head_started_ms.load(Ordering::Relaxed) == IDLE_SENTINEL {
-            self.head_started_ms.store(self.elapsed_ms(), Ordering::Relaxed);
+    fn record_read(&self, bytes: usize) {
+        match self.head_started_ms.load(Ordering::Relaxed) {
+            BUSY_SENTINEL => return,
+            IDLE_SENTINEL => self.head_started_ms.store(self.elapsed_ms(), Ordering::Relaxed),
+            _started_ms => {}
         }
+        self.head_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn begin_request(&self) -> ActiveRequestGuard<'_> {
         self.head_started_ms.store(BUSY_SENTINEL, Ordering::Relaxed);
+        self.head_bytes.store(0, Ordering::Relaxed);
         ActiveRequestGuard { head_timer: self }
     }
 
@@ -133,36 +144,40 @@ impl Drop for ActiveRequestGuard<'_> {
     }
 }
 
-/// A stream that reports reads and writes to the clocks, and escapes the targets of its requests.
-pub(crate) struct TimedStream<S> {
+/// A stream that reports reads and writes to the clocks, reserves the memory for long heads, and escapes the targets of its requests.
+pub(super) struct TimedStream<S> {
     /// Bytes that were already read from the stream and escaped. They are returned first.
     read_ahead: Bytes,
     stream: S,
     escaper: RequestTargetEscaper,
     head_timer: Arc<RequestHeadTimer>,
+    head_memory: Arc<HeadMemory>,
     send_timer: Arc<SendTimer>,
 }
 
 impl<S> TimedStream<S> {
     /// `read_ahead` has the bytes that were already read, from the beginning of a request.
-    pub(crate) fn new(
+    pub(super) fn new(
         read_ahead: Bytes,
         stream: S,
         head_timer: Arc<RequestHeadTimer>,
+        head_memory: Arc<HeadMemory>,
         send_timer: Arc<SendTimer>,
     ) -> TimedStream<S> {
         let mut escaper = RequestTargetEscaper::default();
         let read_ahead = escaper.escape_next(&read_ahead).map_or(read_ahead, Bytes::from);
-        TimedStream { read_ahead, stream, escaper, head_timer, send_timer }
+        TimedStream { read_ahead, stream, escaper, head_timer, head_memory, send_timer }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // The library only reads again before a request begins if its head is incomplete.
+        self.head_memory.reserve_rest(self.head_timer.head_bytes.load(Ordering::Relaxed)).map_err(io::Error::other)?;
         if !self.read_ahead.is_empty() {
             let length = self.read_ahead.len().min(buf.remaining());
             buf.put_slice(&self.read_ahead.split_to(length));
-            self.head_timer.record_read();
+            self.head_timer.record_read(length);
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
@@ -174,7 +189,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
                 self.read_ahead = escaped.into();
                 return self.poll_read(cx, buf);
             }
-            self.head_timer.record_read();
+            self.head_timer.record_read(buf.filled().len() - before);
         }
         polled
     }
@@ -234,11 +249,11 @@ mod tests {
     fn the_head_timeout_expires_only_for_an_incomplete_request_head() {
         let clock = RequestHeadTimer::new();
         assert!(!clock.is_overdue(Duration::ZERO), "idle");
-        clock.record_read();
+        clock.record_read(1);
         assert!(clock.is_overdue(Duration::ZERO));
         assert!(!clock.is_overdue(Duration::from_secs(60)));
         let answering = clock.begin_request();
-        clock.record_read();
+        clock.record_read(1);
         assert!(!clock.is_overdue(Duration::ZERO), "a request is being answered");
         drop(answering);
         assert!(!clock.is_overdue(Duration::ZERO), "idle again");
