@@ -1,6 +1,6 @@
 //! Joins a node to an existing cluster with a token, as a member. `agent_entry` does the same for agents.
 
-use super::discovery::{Discovery, ListedName, without_repeats};
+use super::discovery::Discovery;
 use super::enrol::{self, GrantedMembership, JoinOutcome, JoiningNode, RefusalCode};
 use super::identity::IdentityFiles;
 use super::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
@@ -62,8 +62,6 @@ pub(super) struct Contacts {
     pub(super) others: Vec<(String, SocketAddr)>,
     /// A contact point that is this node itself.
     pub(super) self_contact: Option<String>,
-    /// The names of all hosts, also of this one and of those without an address; `None`: discovery is on, but lists nothing.
-    pub(super) listed: Option<Vec<ListedName>>,
 }
 
 /// Joins with a token. Repeats its requests until this node is admitted.
@@ -87,7 +85,7 @@ pub async fn join(me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<
     let mut reported = None;
     loop {
         applicant.files = me.files();
-        let Contacts { others: contacts, self_contact, .. } = parameters.contacts(me.peer_listen).await;
+        let Contacts { others: contacts, self_contact } = parameters.contacts(me.peer_listen).await;
         let discovery_failure = parameters.discovery.why_nothing_found();
         let contact_count = contacts.len();
         let mut round = RoundResults { contact_count, discovery_failure, self_contact, ..RoundResults::default() };
@@ -149,30 +147,20 @@ impl JoinParameters<'_> {
     /// the contacts of the present attempt.
     pub(super) async fn contacts(&self, listen: SocketAddr) -> Contacts {
         let discovered = self.discovery.find_contact_points().await;
-        let given = [self.preferred_contacts, self.token.contacts()].concat();
-        let mut named = given.clone();
+        let mut named = [self.preferred_contacts, self.token.contacts()].concat();
         named.extend(discovered.into_iter().map(|point| point.address));
         self.init_or_join_handle.set_contacts(named.clone());
         let mut contacts = Contacts::default();
-        let mut listed = self.discovery.listed_names();
-        let is_list_known = self.discovery.is_off() || !listed.is_empty();
         for name in named {
             let addresses = tokio::net::lookup_host(&name).await.into_iter().flatten();
-            let Some(address) = local_address::canonical_address(addresses, listen) else {
-                // It may resolve in the next round.
-                listed.push(ListedName::unresolved(&name));
-                continue;
-            };
-            if given.contains(&name) {
-                listed.push(ListedName::of_address(name.clone()));
-            }
+            // It may resolve in the next round.
+            let Some(address) = local_address::canonical_address(addresses, listen) else { continue };
             if local_address::is_own_peer_listener(address, listen) {
                 contacts.self_contact = Some(name);
             } else if !contacts.others.iter().any(|(_, other)| *other == address) {
                 contacts.others.push((name, address));
             }
         }
-        contacts.listed = is_list_known.then_some(without_repeats(listed));
         contacts
     }
 

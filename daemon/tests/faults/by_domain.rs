@@ -83,7 +83,7 @@ fn nodes_behind_nat_do_not_count_themselves_twice() {
         node.give_credential("join-token", &token);
     }
     cluster.nodes[0].start();
-    cluster.nodes[0].wait_log(&["1 of 2 contact points answer"]);
+    cluster.nodes[0].wait_log(&["2 nodes with the token reach each other, and has 1 so far"]);
     cluster.nodes[1].start();
     assert_eq!(cluster.wait_healthy().members.len(), 2);
 }
@@ -121,27 +121,22 @@ fn a_restart_does_not_revive_a_bootstrap_token() {
 }
 
 #[test]
-fn two_nodes_wait_while_two_more_listed_names_have_no_address_and_form_once_the_records_are_right() {
+fn two_of_three_nodes_say_whom_they_wait_for_and_form_with_one_that_has_no_record() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = prepare_cluster(Options { nodes: 2, ..Options::default() });
+    let cluster = prepare_cluster(Options { nodes: 3, ..Options::default() });
     let mut server = Dnsmasq::at(Net::test_address());
-    let unresolved = ["n3", "n4"].map(|name| format!("srv-host={SERVICE},{name}.example.test,8300,10,10"));
-    serve_records(&mut server, &[records(1..=2), unresolved.to_vec()].concat());
+    let unresolved = vec![format!("srv-host={SERVICE},n4.example.test,8300,10,10")];
+    serve_records(&mut server, &[records(1..=2), unresolved].concat());
     let token = bootstrap_token(3);
-    for node in &cluster.nodes {
-        node.give_credential("join-token", &token);
-        node.start();
+    cluster.nodes.iter().for_each(|node| node.give_credential("join-token", &token));
+    cluster.nodes[..2].iter().for_each(Node::start);
+    for node in &cluster.nodes[..2] {
+        node.wait_log(&["3 nodes with the token", "has 2 so far (n1, n2)", "n4.example.test., which has no address"]);
     }
-    for node in &cluster.nodes {
-        node.wait_log(&[
-            "3 nodes with the token",
-            "has 1 of the others; no answer from n3.example.test, n4.example.test",
-        ]);
-    }
-    serve_records(&mut server, &[&records(1..=2), &unresolved[..1]].concat());
-    assert_eq!(cluster.wait_healthy().members.len(), 2);
+    cluster.nodes[2].start();
+    assert_eq!(cluster.wait_healthy().members.len(), 3);
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn formed_cluster_ids(nodes: &[Node]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_node_behind_a_firewall_forms_no_cluster_and_joins_that_of_the_others_later() {
+fn no_cluster_forms_while_a_node_is_behind_a_firewall() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
@@ -49,11 +49,24 @@ fn a_node_behind_a_firewall_forms_no_cluster_and_joins_that_of_the_others_later(
     second.start();
     wait_reason(walled, "n2 does not reach this node at");
     third.start();
-    cluster.wait_healthy_of(&[second, third]);
-    wait_reason(walled, "the leader cannot connect to");
-    assert_eq!(formed_cluster_ids(&cluster.nodes).len(), 1);
-    let problems = second.get("/v1/cluster/problems").unwrap().text();
-    assert!(problems.contains("only two voters"), "{problems}");
+    for node in [second, third] {
+        wait_reason(node, &format!("has 2 so far (n2, n3); no answer from {}:8300", walled.http.ip()));
+    }
+    assert!(formed_cluster_ids(&cluster.nodes).is_empty());
+}
+
+#[test]
+fn a_spare_host_forms_no_second_cluster_while_two_others_restart() {
+    let cluster = prepare(Options { nodes: 3, spare: 1, ..Options::default() });
+    let (early, late) = ([&cluster.nodes[0], &cluster.nodes[1]], [&cluster.nodes[2], &cluster.spare[0]]);
+    for pair in [early, late] {
+        pair.into_iter().for_each(Node::start);
+        pair.into_iter().for_each(|node| wait_reason(node, "has 2 so far"));
+        pair.into_iter().for_each(Node::kill9);
+    }
+    assert!(formed_cluster_ids(&cluster.nodes).is_empty() && formed_cluster_ids(&cluster.spare).is_empty());
+    cluster.nodes.iter().for_each(Node::start);
+    cluster.wait_healthy();
 }
 
 #[test]

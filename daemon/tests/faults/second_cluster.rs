@@ -99,8 +99,8 @@ fn all_nodes_of_a_bootstrap_token_form_their_cluster_beside_another_one() {
 }
 
 #[test]
-fn a_majority_forms_the_cluster_although_the_third_node_accepts_connections_and_is_silent() {
-    let cluster = prepare_with_bootstrap_token(3);
+fn the_nodes_of_a_token_form_their_cluster_although_a_further_address_accepts_connections_and_is_silent() {
+    let cluster = prepare_with_bootstrap_token(2);
     let _silent = TcpListener::bind((cluster.nodes[2].http.ip(), 8300)).unwrap();
     cluster.nodes[..2].iter().for_each(Node::start);
     wait_for_quorum_of(&cluster.nodes[0], 2);

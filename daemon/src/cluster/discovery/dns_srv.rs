@@ -3,7 +3,6 @@
 //! Records that cannot be used are skipped and logged. A domain without SRV records may have address records instead, if the
 //! configuration sets the port for them.
 
-use super::ListedName;
 use super::method_state::DiscoveryResult;
 use super::resolver::{Resolver, shortest_ttl};
 use futures_util::future::join_all;
@@ -66,14 +65,12 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &Resolver) -> Result<
         match lookup {
             Ok(Some((addresses, ttl))) => {
                 result.ttl = result.ttl.min(ttl);
-                result.names.push(ListedName::resolved(&srv.target, &addresses, srv.port));
+                result.add_host(&addresses, srv.port);
             }
             Ok(None) => {
-                result.names.push(ListedName::unresolved(&srv.target));
                 result.warnings.push(format!("{name} names {}, which has no address", srv.target));
             }
             Err(source) => {
-                result.names.push(ListedName::unresolved(&srv.target));
                 result.warnings.push(format!("{name} names {}, whose address could not be resolved", srv.target));
                 last_error = Some(DnsError { name: srv.target.clone(), source: Box::new(source) });
             }
@@ -104,8 +101,9 @@ async fn domain_addresses(
     let Some(port) = config.port else { return Ok(DiscoveryResult::without_records(no_srv)) };
     match resolver.lookup_addresses(domain).await {
         Ok(Some((addresses, ttl))) => {
-            let names = vec![ListedName::resolved(domain, &addresses, port)];
-            Ok(DiscoveryResult { names, ..DiscoveryResult::new(ttl) })
+            let mut result = DiscoveryResult::new(ttl);
+            result.add_host(&addresses, port);
+            Ok(result)
         }
         Ok(None) => Ok(DiscoveryResult::without_records(format!("{no_srv}, and {} has no address", config.domain))),
         Err(source) => Err(DnsError { name: domain.to_owned(), source: Box::new(source) }),

@@ -1,16 +1,16 @@
 //! The state of one discovery method: its results, when to query it again, and which changes to log. Does no I/O: time and random
 //! numbers are passed in as values.
 
-use super::ListedName;
 use crate::clock::Timestamp;
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// The response of one method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DiscoveryResult {
-    /// The names, in the order in which to try them.
-    pub(super) names: Vec<ListedName>,
+    /// The addresses with their ports, in the order in which to try them.
+    pub(super) contact_points: Vec<String>,
     /// How long the response is valid, according to the server.
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
@@ -20,9 +20,9 @@ pub(super) struct DiscoveryResult {
 }
 
 impl DiscoveryResult {
-    /// Returns a result to which names and warnings are added.
+    /// Returns a result to which contact points and warnings are added.
     pub(super) fn new(ttl: Duration) -> DiscoveryResult {
-        DiscoveryResult { names: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
+        DiscoveryResult { contact_points: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
     }
 
     /// Returns the result of a query whose answer had no records. `why` describes both.
@@ -30,8 +30,12 @@ impl DiscoveryResult {
         DiscoveryResult { no_records: Some(why), ..DiscoveryResult::new(Duration::ZERO) }
     }
 
+    pub(super) fn add_host(&mut self, addresses: &[IpAddr], port: u16) {
+        self.contact_points.extend(addresses.iter().map(|address| SocketAddr::new(*address, port).to_string()));
+    }
+
     pub(super) fn has_contact_points(&self) -> bool {
-        self.names.iter().any(|listed| !listed.addresses.is_empty())
+        !self.contact_points.is_empty()
     }
 }
 
@@ -55,7 +59,7 @@ enum LoggedState {
 /// The state of one method.
 #[derive(Debug)]
 pub(super) struct MethodState {
-    names: Vec<ListedName>,
+    contact_points: Vec<String>,
     warnings: BTreeSet<String>,
     next_query_at: Timestamp,
     /// Number of successive attempts without contact points.
@@ -82,7 +86,7 @@ pub(super) fn backoff(tries: u32, max: Duration, chance: f64) -> Duration {
 impl MethodState {
     pub(super) fn new() -> MethodState {
         MethodState {
-            names: Vec::new(),
+            contact_points: Vec::new(),
             warnings: BTreeSet::new(),
             next_query_at: Timestamp::default(),
             consecutive_failures: 0,
@@ -94,12 +98,12 @@ impl MethodState {
         self.next_query_at <= now
     }
 
-    pub(super) fn names(&self) -> &[ListedName] {
-        &self.names
+    pub(super) fn warnings(&self) -> &BTreeSet<String> {
+        &self.warnings
     }
 
     pub(super) fn contact_points(&self) -> Vec<String> {
-        self.names.iter().flat_map(|listed| listed.addresses.clone()).collect()
+        self.contact_points.clone()
     }
 
     /// Returns why the last attempt failed, if it did.
@@ -138,9 +142,10 @@ impl MethodState {
             self.consecutive_failures = 0;
             LoggedState::FoundContacts
         };
-        let is_new = state != self.last_logged || address_set(&self.names) != address_set(&response.names);
+        let is_new =
+            state != self.last_logged || address_set(&self.contact_points) != address_set(&response.contact_points);
         self.warnings = warnings;
-        self.names = response.names;
+        self.contact_points = response.contact_points;
         self.last_logged = state;
         (is_new, new_warnings)
     }
@@ -161,8 +166,8 @@ impl MethodState {
 }
 
 /// Returns the contact points without their order, which weights change each time.
-fn address_set(names: &[ListedName]) -> BTreeSet<&String> {
-    names.iter().flat_map(|listed| &listed.addresses).collect()
+fn address_set(contact_points: &[String]) -> BTreeSet<&String> {
+    contact_points.iter().collect()
 }
 
 #[cfg(test)]
@@ -175,7 +180,7 @@ mod tests {
 
     fn response(points: &[&str], ttl_s: u64, wrong: &[&str]) -> DiscoveryResult {
         DiscoveryResult {
-            names: points.iter().map(|point| ListedName::of_address((*point).to_owned())).collect(),
+            contact_points: points.iter().map(|point| (*point).to_owned()).collect(),
             warnings: wrong.iter().map(|text| (*text).to_owned()).collect(),
             ..DiscoveryResult::new(Duration::from_secs(ttl_s))
         }

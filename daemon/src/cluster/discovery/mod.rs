@@ -7,13 +7,11 @@
 
 mod aws;
 mod dns_srv;
-mod listed_name;
 mod method_state;
 mod resolver;
 mod static_list;
 
 pub use dns_srv::DnsConfig;
-pub use listed_name::{ListedName, without_repeats};
 
 use crate::clock::Clock;
 use crate::metrics::DiscoveryMetrics;
@@ -214,9 +212,9 @@ impl Discovery {
         points
     }
 
-    /// Returns the names behind [`Discovery::cached_contact_points`], and those that have no address.
-    pub fn listed_names(&self) -> Vec<ListedName> {
-        self.providers.iter().flat_map(|source| source.state().names().to_vec()).collect()
+    /// Describes the records of the last rounds that lead nowhere, such as a name without an address.
+    pub fn unusable_records(&self) -> Vec<String> {
+        self.providers.iter().flat_map(|source| source.state().warnings().clone()).collect()
     }
 
     /// Returns the methods whose last query failed, each with the reason.

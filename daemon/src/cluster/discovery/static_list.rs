@@ -1,11 +1,10 @@
 //! Finds contact points in a fixed list of `host:port`. Names are resolved each time, because the nodes may
 //! have new addresses.
 
-use super::ListedName;
 use super::method_state::DiscoveryResult;
 use super::resolver::Resolver;
 use futures_util::future::join_all;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// How long the result for a list of IP addresses is valid. It never changes, so any long time will do.
@@ -26,16 +25,14 @@ pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<Di
     let lookups = join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await;
     for (seed, lookup) in seeds.iter().zip(lookups) {
         match lookup {
-            Ok(Some((listed, ttl))) => {
+            Ok(Some(ResolvedSeed { addresses, port, ttl })) => {
                 response.ttl = response.ttl.min(ttl);
-                response.names.push(listed);
+                response.add_host(&addresses, port);
             }
             Ok(None) => {
-                response.names.push(ListedName::unresolved(seed));
                 response.warnings.push(format!("the seed {seed} has no address"));
             }
             Err(source) => {
-                response.names.push(ListedName::unresolved(seed));
                 response.warnings.push(format!("the address of the seed {seed} could not be resolved"));
                 last_error = Some(source);
             }
@@ -49,18 +46,21 @@ pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<Di
     }
 }
 
-/// Returns a seed with its addresses, and how long they are valid; `None`: there is no such host.
-async fn resolve(
-    seed: &str,
-    resolver: &Resolver,
-) -> Result<Option<(ListedName, Duration)>, hickory_resolver::net::NetError> {
-    if seed.parse::<SocketAddr>().is_ok() {
-        return Ok(Some((ListedName::of_address(seed.to_owned()), IP_LITERAL_TTL)));
+struct ResolvedSeed {
+    addresses: Vec<IpAddr>,
+    port: u16,
+    ttl: Duration,
+}
+
+/// Returns `None` if there is no such host.
+async fn resolve(seed: &str, resolver: &Resolver) -> Result<Option<ResolvedSeed>, hickory_resolver::net::NetError> {
+    if let Ok(address) = seed.parse::<SocketAddr>() {
+        return Ok(Some(ResolvedSeed { addresses: vec![address.ip()], port: address.port(), ttl: IP_LITERAL_TTL }));
     }
     let (host, port) = seed.rsplit_once(':').expect("the configuration takes host:port only");
     let port: u16 = port.parse().expect("the configuration takes ports only");
     let Some((addresses, ttl)) = resolver.lookup_addresses(host).await? else { return Ok(None) };
-    Ok(Some((ListedName::resolved(seed, &addresses, port), ttl)))
+    Ok(Some(ResolvedSeed { addresses, port, ttl }))
 }
 
 #[cfg(test)]
@@ -73,7 +73,7 @@ mod tests {
         let nobody = Resolver::new(Some("127.0.0.1:9".parse().unwrap())).unwrap();
         let seeds = ["10.0.0.2:8300".to_owned(), "[fd00::1]:8300".to_owned()];
         let response = discover(&seeds, &nobody).await.unwrap();
-        assert_eq!(response.names, seeds.map(ListedName::of_address));
+        assert_eq!(response.contact_points, seeds);
         assert_eq!((response.ttl, response.warnings.len()), (IP_LITERAL_TTL, 0));
     }
 }

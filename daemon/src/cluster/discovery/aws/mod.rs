@@ -7,15 +7,14 @@ mod credentials;
 mod describe_instances;
 mod sign;
 
+use super::AwsConfig;
 use super::method_state::DiscoveryResult;
-use super::{AwsConfig, ListedName};
 use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
 use crate::tls::ServerTrust;
 use credentials::{CredentialsError, CredentialsProvider};
 use describe_instances::{DescribeError, Page};
 use sign::signed_request;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long a response is used. Instances come and go, and EC2 limits the rate of requests.
@@ -69,9 +68,7 @@ impl AwsDiscovery {
             let request = signed_request(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
             let page = page_from_reply(&reply).map_err(AwsError::Describe)?;
-            for ip in page.addresses {
-                response.names.push(ListedName::of_address(SocketAddr::new(ip, self.config.port).to_string()));
-            }
+            response.add_host(&page.addresses, self.config.port);
             response.warnings.extend(page.warnings);
             next_page_token = page.next_token;
             if next_page_token.is_none() {
@@ -79,8 +76,8 @@ impl AwsDiscovery {
             }
         }
         // EC2 guarantees no order, so the addresses are sorted to stay in the same one.
-        response.names.sort_by(|a, b| a.name.cmp(&b.name));
-        if response.names.is_empty() && response.warnings.is_empty() {
+        response.contact_points.sort();
+        if !response.has_contact_points() && response.warnings.is_empty() {
             let value = self.config.tag_value.as_ref().map(|value| format!("={value}")).unwrap_or_default();
             let key = &self.config.tag_key;
             response.no_records = Some(format!("no running EC2 instance in {region} has the tag {key}{value}"));

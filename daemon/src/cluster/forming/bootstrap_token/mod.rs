@@ -16,7 +16,6 @@ pub use token_file::{Founding, TokenFileError};
 
 use crate::clock::Clock;
 use crate::cluster::ca::spki_sha256;
-use crate::cluster::discovery::ListedName;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::init_or_join_requests::InitOrJoinError;
 use crate::cluster::local_address::NoAdvertiseAddress;
@@ -111,8 +110,8 @@ impl<'a> ElectionRun<'a> {
         let mut pause = ROUND_INTERVAL_MIN;
         let mut last_reported = String::new();
         loop {
-            let Contacts { others, self_contact, listed } = self.parameters.contacts(self.me.peer_listen).await;
-            let sent = self.send_inquiries(others, listed);
+            let Contacts { others, self_contact } = self.parameters.contacts(self.me.peer_listen).await;
+            let sent = self.send_inquiries(others);
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
             let has_news = self.record_responses();
             let state = self.state.advance_election().map_err(|error| InitOrJoinError::failed(&error))?;
@@ -121,8 +120,11 @@ impl<'a> ElectionRun<'a> {
             }
             let discovery_failure = self.parameters.discovery.why_nothing_found();
             let round = RoundResults { discovery_failure, self_contact, ..RoundResults::default() };
+            let unusable_records = self.parameters.discovery.unusable_records();
             let why = match sent {
-                Ok(()) => self.state.with_election(|election| waiting_reason::describe(election, round)),
+                Ok(()) => {
+                    self.state.with_election(|election| waiting_reason::describe(election, round, unusable_records))
+                }
                 Err(error) => error.to_string(),
             };
             if self.parameters.is_interactive && started.elapsed() >= JOIN_TIMEOUT {
@@ -140,15 +142,10 @@ impl<'a> ElectionRun<'a> {
     }
 
     /// Gives the election the current addresses, and starts an inquiry to each contact that has no open one.
-    fn send_inquiries(
-        &mut self,
-        discovered: Vec<(String, SocketAddr)>,
-        listed: Option<Vec<ListedName>>,
-    ) -> Result<(), NoAdvertiseAddress> {
+    fn send_inquiries(&mut self, discovered: Vec<(String, SocketAddr)>) -> Result<(), NoAdvertiseAddress> {
         let toward = self.state.with_election(|election| route_target(election, &discovered));
         let own_address = self.me.advertised_address(toward)?;
         let contacts = self.state.with_election(|election| {
-            election.set_listed_names(listed);
             election.set_addresses(own_address.clone(), discovered.into_iter().map(|(name, _)| name).collect());
             election.contacts().clone()
         });

@@ -4,16 +4,11 @@ use super::election::{Contact, Election, Stance};
 use crate::cluster::enrol::RefusalCode;
 use crate::cluster::server_entry::{RoundResults, describe_failed_discovery};
 
-const UNKNOWN_CLUSTER_MESSAGE: &str = "a server of an existing cluster has answered, so this node forms no new one without all nodes \
-     of its token; if that cluster has lost its quorum, run `konsulctl recover run` on that server";
 const LOST_CANDIDATE_MESSAGE: &str = "this node has voted for a founder that no longer answers, and that may have formed the cluster; \
      start that node, or, if it is lost for good, give all nodes a new bootstrap token";
 
 /// Returns why this node still waits. `round`: the results of discovery, to which the responses of the contacts are added.
-pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
-    if election.has_met_unknown_cluster() {
-        return UNKNOWN_CLUSTER_MESSAGE.to_owned();
-    }
+pub(super) fn describe(election: &Election, mut round: RoundResults, unusable_records: Vec<String>) -> String {
     if let Stance::Supports { candidate, .. } = election.vote().stance {
         return match election.reports().find(|report| report.key == candidate) {
             Some(report) => format!("this node has voted for {} as the founder of the cluster", report.name),
@@ -37,30 +32,44 @@ pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
     if round.reached_count == 0 {
         return round.summary();
     }
-    let RoundResults { contact_count, reached_count, refusal, discovery_failure, .. } = round;
-    let mut parts = vec![format!(
-        "{reached_count} of {contact_count} contact points answer; {} nodes with the token have to reach each other, and this \
-         one has {} of the others",
-        election.votes_needed(),
-        election.partner_count(),
-    )];
+    let mut parts = vec![describe_missing_nodes(election)];
     parts.extend(describe_one_way_contact(election));
-    parts.extend(refusal.map(|(_, why)| why));
-    parts.extend(describe_silent_names(election));
-    parts.extend(discovery_failure.as_deref().map(describe_failed_discovery));
+    parts.extend(round.refusal.map(|(_, why)| why));
+    parts.extend(describe_silent_contacts(election));
+    parts.extend(describe_unknown_cluster(election));
+    match round.discovery_failure {
+        Some(why) => parts.push(describe_failed_discovery(&why)),
+        None => parts.extend(unusable_records),
+    }
     parts.join("; ")
 }
 
-/// Names the listed hosts that do not answer. They raise the number of votes that a founder needs.
-fn describe_silent_names(election: &Election) -> Option<String> {
-    let names = Vec::from_iter(election.silent_names());
-    if names.is_empty() {
+fn describe_missing_nodes(election: &Election) -> String {
+    let partners = election.partners().map(|partner| partner.name.clone());
+    let mut present: Vec<String> = partners.chain([election.report().name]).collect();
+    present.sort();
+    format!(
+        "the cluster forms when {} nodes with the token reach each other, and has {} so far ({})",
+        election.votes_needed(),
+        present.len(),
+        present.join(", ")
+    )
+}
+
+fn describe_silent_contacts(election: &Election) -> Option<String> {
+    let silent = election.contacts().iter().filter(|(_, contact)| matches!(contact, Contact::Silent(_)));
+    let addresses: Vec<&str> = silent.map(|(address, _)| address.as_str()).collect();
+    if addresses.is_empty() {
         return None;
     }
+    Some(format!("no answer from {}: check these hosts, their addresses and firewalls", addresses.join(", ")))
+}
+
+/// Names a server whose cluster may have been formed with this token, and may have lost the disks of its other servers.
+fn describe_unknown_cluster(election: &Election) -> Option<String> {
+    let (address, _) = election.contacts().iter().find(|(_, contact)| **contact == Contact::UnknownCluster)?;
     Some(format!(
-        "no answer from {}: check these hosts, their addresses and firewalls, and remove an entry from \
-         discovery only if its host is gone for good",
-        names.join(", ")
+        "{address} is a server of an existing cluster: if that has lost its quorum, run `konsulctl recover run` there"
     ))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each node asks all others for their [`NodeReport`], again and again, and changes only its own [`Vote`]. Two rules keep a second founder out:
 //!
-//! - A candidate becomes the founder when a majority supports its present term.
+//! - A candidate becomes the founder when as many nodes as the token is for support its present term.
 //! - A supporter stays with its candidate until that candidate itself reports that it has withdrawn. The vote is on disk before it is reported,
 //!   so neither time nor a restart ends it.
 //!
@@ -13,7 +13,6 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-use crate::cluster::discovery::ListedName;
 use konsul_api::number::majority;
 use konsul_state::{VERSION_MAX, fields, variants};
 use serde::{Deserialize, Serialize};
@@ -111,12 +110,8 @@ pub(super) struct Election {
     own_address: String,
     vote: Vote,
     contacts: BTreeMap<String, Contact>,
-    /// The names that discovery lists; `None`: it finds nothing, so the number of hosts is unknown.
-    listed_names: Option<Vec<ListedName>>,
     /// The advertised addresses of other nodes, the newest last. With them, nodes find each other although a DNS record is wrong.
     learned_addresses: VecDeque<String>,
-    /// Stays set, because the survivor of a cluster stops for its recovery.
-    has_met_unknown_cluster: bool,
 }
 
 impl Vote {
@@ -158,9 +153,7 @@ impl Election {
             own_address: String::new(),
             vote: vote.resumed(),
             contacts: BTreeMap::new(),
-            listed_names: None,
             learned_addresses: learned_addresses.into(),
-            has_met_unknown_cluster: false,
         }
     }
 
@@ -186,10 +179,6 @@ impl Election {
         self.learned_addresses.iter().cloned().collect()
     }
 
-    pub(super) fn has_met_unknown_cluster(&self) -> bool {
-        self.has_met_unknown_cluster
-    }
-
     /// Sets the address that this node advertises, and the addresses to ask besides the learned ones.
     pub(super) fn set_addresses(&mut self, own_address: String, discovered: Vec<String>) {
         self.own_address = own_address;
@@ -198,10 +187,6 @@ impl Election {
         for address in wanted {
             self.contacts.entry(address).or_insert(Contact::Pending);
         }
-    }
-
-    pub(super) fn set_listed_names(&mut self, names: Option<Vec<ListedName>>) {
-        self.listed_names = names;
     }
 
     /// Records the advertised address of a node that has proved the token.
@@ -219,9 +204,6 @@ impl Election {
     pub(super) fn record_contact(&mut self, address: &str, contact: Contact) {
         if let Contact::Waiting(report) = &contact {
             self.learn_address(&report.address);
-        }
-        if contact == Contact::UnknownCluster {
-            self.has_met_unknown_cluster = true;
         }
         if let Some(known) = self.contacts.get_mut(address) {
             *known = contact;
@@ -267,53 +249,11 @@ impl Election {
         Decision::Vote(Vote { term, stance })
     }
 
-    /// Returns how many nodes have to agree, including this one: a majority of the number that the token is for. More may be needed if more
-    /// nodes have answered, if discovery lists more or nothing, or after contact with an unknown cluster.
+    /// Returns how many nodes have to agree, including this one: as many as the token is for, or a majority of those that answer if that is
+    /// more. A vote is exclusive, so two founders need twice the token's nodes, whatever discovery lists.
     pub(super) fn votes_needed(&self) -> usize {
         let other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
-        let token_node_count = self.me.node_count;
-        // An autoscaling group may start more nodes than the token is for, and two majorities of the token would then be disjoint.
-        let node_count = token_node_count.max(other_keys.len() + 1);
-        if self.has_met_unknown_cluster {
-            // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
-            return token_node_count.max(majority(node_count));
-        }
-        // Additional nodes may also be cut off, so that only discovery shows them. But a silent address may just be stale, so the list
-        // never requires more votes than the token has nodes.
-        let needed_of_listed = match &self.listed_names {
-            Some(names) => majority(self.listed_node_count(names)).min(token_node_count),
-            None => token_node_count,
-        };
-        majority(node_count).max(needed_of_listed)
-    }
-
-    /// Returns how many of the hosts with these names may hold the token, including this one.
-    fn listed_node_count(&self, names: &[ListedName]) -> usize {
-        let mut keys = BTreeSet::from([self.me.key]);
-        for address in names.iter().flat_map(|listed| &listed.addresses) {
-            if let Some(Contact::Waiting(NodeReport { key, .. })) = self.contacts.get(address) {
-                keys.insert(*key);
-            }
-        }
-        let silent_count: usize = names.iter().map(|listed| self.silent_host_count(listed)).sum();
-        keys.len() + silent_count
-    }
-
-    fn silent_host_count(&self, listed: &ListedName) -> usize {
-        listed.silent_host_count(|address| {
-            matches!(self.contacts.get(address), Some(Contact::Pending | Contact::Silent(_)))
-        })
-    }
-
-    /// Returns the listed names behind which a host does not answer.
-    pub(super) fn silent_names(&self) -> BTreeSet<&str> {
-        let silent = self.listed_names.iter().flatten().filter(|listed| self.silent_host_count(listed) > 0);
-        silent.map(|listed| listed.name.as_str()).collect()
-    }
-
-    /// Returns the number of other nodes with which this one could form a cluster.
-    pub(super) fn partner_count(&self) -> usize {
-        self.partners().count()
+        self.me.node_count.max(majority(other_keys.len() + 1))
     }
 
     /// Returns the reports of the other nodes. A node that answers at several addresses has several.
@@ -334,7 +274,7 @@ impl Election {
     }
 
     /// Returns the nodes that this one reaches and that reach this one, the lowest key first.
-    fn partners(&self) -> impl Iterator<Item = &NodeReport> {
+    pub(super) fn partners(&self) -> impl Iterator<Item = &NodeReport> {
         self.reached_nodes().into_values().filter(|report| report.reached.contains(&self.me.key))
     }
 

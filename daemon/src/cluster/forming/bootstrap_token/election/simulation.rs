@@ -12,8 +12,8 @@ const CALM_STEPS_MAX: usize = 20_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mutant {
-    /// One vote less than a majority elects.
-    MinorityElects,
+    /// A majority of the token's nodes elects.
+    MajorityElects,
     /// A vote is not on disk.
     ForgetsVote,
     /// A term is not on disk, and every candidacy looks the same.
@@ -32,10 +32,8 @@ enum Mutant {
     ForgetsUsedToken,
     /// A node decides before every contact point has answered or failed.
     DecidesEarly,
-    /// A node counts the majority of the token, although it sees more hosts.
+    /// A node needs only the token's nodes, although it sees twice as many.
     IgnoresExtraHosts,
-    /// A node counts the majority of the token, although discovery lists more hosts.
-    IgnoresSilentHosts,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +63,8 @@ struct World {
     firewalls: BTreeSet<(usize, usize)>,
     /// The hosts whose DNS record leads nowhere.
     stale_records: BTreeSet<usize>,
+    /// The hosts that have the token, but no DNS record.
+    unlisted_hosts: BTreeSet<usize>,
     /// A host whose responses take a hundred times as long.
     distant_host: Option<usize>,
     founder_count: usize,
@@ -79,8 +79,17 @@ impl World {
     fn new(seed: u64, node_count: usize, host_count: usize, mutant: Option<Mutant>) -> World {
         let mut random = StdRng::seed_from_u64(seed);
         let hosts = (0..host_count).map(|_| Host::empty(NodeKey(random.random()))).collect();
-        let (firewalls, stale_records) = Default::default();
-        World { random, mutant, node_count, hosts, firewalls, stale_records, distant_host: None, founder_count: 0 }
+        World {
+            random,
+            mutant,
+            node_count,
+            hosts,
+            firewalls: BTreeSet::new(),
+            stale_records: BTreeSet::new(),
+            unlisted_hosts: BTreeSet::new(),
+            distant_host: None,
+            founder_count: 0,
+        }
     }
 
     fn is(&self, mutant: Mutant) -> bool {
@@ -92,7 +101,7 @@ impl World {
     }
 
     fn start(&mut self, at: usize) {
-        let node_count = if self.is(Mutant::MinorityElects) { self.node_count - 2 } else { self.node_count };
+        let node_count = if self.is(Mutant::MajorityElects) { majority(self.node_count) } else { self.node_count };
         let host = &mut self.hosts[at];
         let me = Participant { key: host.key, name: at.to_string(), node_count, may_found: true };
         let (vote, contacts) = match &host.disk {
@@ -116,7 +125,8 @@ impl World {
     }
 
     fn records(&self, at: usize) -> Vec<String> {
-        (0..self.hosts.len()).filter(|other| *other != at).map(|other| format!("record:{other}")).collect()
+        let listed = (0..self.hosts.len()).filter(|other| *other != at && !self.unlisted_hosts.contains(other));
+        listed.map(|other| format!("record:{other}")).collect()
     }
 
     /// Returns the running host that `from` reaches at this address.
@@ -155,7 +165,6 @@ impl World {
             let found: Vec<String> = election.reports().map(|report| report.address.clone()).collect();
             election.learned_addresses.retain(|address| found.contains(address));
         }
-        election.set_listed_names(Some(records.iter().cloned().map(ListedName::of_address).collect()));
         election.set_addresses(advertised(at), records);
         for address in election.contacts().keys() {
             host.requests.entry(address.clone()).or_insert(None);
@@ -242,17 +251,25 @@ impl World {
         })
     }
 
-    /// Adds firewalls and stale records, but a majority still reaches each other, and one of it can be found.
+    /// Adds firewalls and stale records, but the first host and all others still reach each other, and it can be found.
     fn break_network(&mut self) {
-        let working = majority(self.node_count);
         for from in 0..self.hosts.len() {
             for to in 0..self.hosts.len() {
-                if from.max(to) >= working && self.random.random_bool(0.35) {
+                if from.min(to) > 0 && self.random.random_bool(0.35) {
                     self.firewalls.insert((from, to));
                 }
             }
             if from > 0 && self.random.random_bool(0.3) {
                 self.stale_records.insert(from);
+            }
+        }
+    }
+
+    /// Cuts the first hosts off from the others.
+    fn divide(&mut self, first_count: usize) {
+        for inside in 0..first_count {
+            for outside in first_count..self.hosts.len() {
+                self.firewalls.extend([(inside, outside), (outside, inside)]);
             }
         }
     }
@@ -313,13 +330,11 @@ fn mutated(election: &Election, mutant: Option<Mutant>) -> Election {
         (Some(Mutant::NeverReleased), Some((candidate, _))) => {
             seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(report) if report.key == candidate));
         }
-        (Some(Mutant::IgnoresSilentHosts), _) => seen.listed_names = Some(Vec::new()),
-        (Some(Mutant::IgnoresExtraHosts), _) => {
-            let wants_me = |report: &NodeReport| report.favourite().is_none_or(|favourite| favourite == own_key);
-            if election.vote.stance == Stance::Candidate {
-                let kept = election.reports().filter(|report| wants_me(report)).map(|report| report.key).max();
-                seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(it) if Some(it.key) != kept));
-            }
+        (Some(Mutant::IgnoresExtraHosts), _) if election.vote.stance == Stance::Candidate => {
+            let wants_me = |report: &&NodeReport| report.favourite().is_none_or(|favourite| favourite == own_key);
+            let willing: BTreeSet<NodeKey> = election.reports().filter(wants_me).map(|report| report.key).collect();
+            let kept: Vec<NodeKey> = willing.into_iter().take(election.me.node_count - 1).collect();
+            seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(it) if !kept.contains(&it.key)));
         }
         _ => {}
     }
@@ -350,9 +365,12 @@ fn lasting_mistakes(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static st
     check(serves, "no cluster serves")
 }
 
-/// Firewalls come and go, and then the network is repaired.
+/// Up to twice the token's hosts less one have it, and discovery lists only some. Firewalls come and go, and then the network is repaired.
 fn changing_network(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
-    let mut world = World::new(seed, node_count_of(seed), node_count_of(seed), mutant);
+    let node_count = if seed.is_multiple_of(4) { 3 } else { 2 };
+    let host_count = if seed.is_multiple_of(5) { node_count } else { 2 * node_count - 1 };
+    let mut world = World::new(seed, node_count, host_count, mutant);
+    world.unlisted_hosts = (node_count..host_count).filter(|_| world.random.random_bool(0.5)).collect();
     world.shake(true);
     world.firewalls.clear();
     world.start_all();
@@ -361,9 +379,9 @@ fn changing_network(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static st
     check(serves, "no cluster serves")
 }
 
-/// A majority loses its disks beside a survivor. The new hosts hear of the cluster, and later restart after the survivor is gone.
+/// All but one host are replaced, by as many as the token is for. The new hosts hear of the cluster, and restart after the survivor is gone.
 fn replacements(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
-    let mut world = World::new(seed, 3, 3, mutant);
+    let mut world = World::new(seed, 2, 3, mutant);
     world.hosts[0].disk = Disk::Used(Vec::new());
     world.distant_host = Some(0);
     world.start_all();
@@ -376,9 +394,9 @@ fn replacements(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
     check(world.founder_count == 0, "a used token has formed a cluster")
 }
 
-/// Five hosts start at once with a token for three.
+/// Seven hosts start at once with a token for three.
 fn extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
-    let mut world = World::new(seed, 3, 5, mutant);
+    let mut world = World::new(seed, 3, 7, mutant);
     world.start_all();
     let serves = world.settle();
     (0..500).for_each(|_| world.step(0.0));
@@ -386,15 +404,12 @@ fn extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
     check(serves, "no cluster serves")
 }
 
-/// Four or five hosts have a token for three, and two of them are cut off from the others. Later the network is repaired.
+/// Four or five hosts have a token for three, and discovery lists three. Two are cut off from the others, and later the network is repaired.
 fn divided_extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
     let host_count = if seed.is_multiple_of(2) { 4 } else { 5 };
     let mut world = World::new(seed, 3, host_count, mutant);
-    for inside in 0..2 {
-        for outside in 2..host_count {
-            world.firewalls.extend([(inside, outside), (outside, inside)]);
-        }
-    }
+    world.unlisted_hosts = (3..host_count).collect();
+    world.divide(2);
     world.start_all();
     (0..3_000).for_each(|_| world.step(0.0));
     world.firewalls.clear();
@@ -403,14 +418,40 @@ fn divided_extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static
     check(serves, "no cluster serves")
 }
 
+/// Three hosts have a token for two. Two of them elect a founder and lose their power. The supporter returns beside the third host.
+fn supporter_meets_spare_host(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
+    let mut world = World::new(seed, 2, 3, mutant);
+    (0..2).for_each(|at| world.start(at));
+    while world.founder_count == 0 {
+        world.step(0.0);
+    }
+    let supporter = usize::from(world.hosts[0].disk == Disk::Founder);
+    (0..2).for_each(|at| world.cut_power(at));
+    [supporter, 2].into_iter().for_each(|at| world.start(at));
+    (0..1_000).for_each(|_| world.step(0.0));
+    check(world.founder_count == 1, "two founders")
+}
+
+/// Four hosts have a token for three, and each reaches only its two neighbours. So two candidates may never meet.
+fn ring_of_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
+    let mut world = World::new(seed, 3, 4, mutant);
+    world.firewalls.extend([(0, 2), (2, 0), (1, 3), (3, 1)]);
+    world.start_all();
+    let serves = world.settle();
+    check(world.founder_count <= 1, "two founders")?;
+    check(serves, "no cluster serves")
+}
+
 #[test]
-fn at_most_one_founder_is_elected_and_its_cluster_serves_once_a_majority_reaches_each_other() {
-    let scenarios: [(&str, Scenario, u64); 5] = [
+fn at_most_one_founder_is_elected_and_its_cluster_serves_once_the_nodes_of_the_token_reach_each_other() {
+    let scenarios: [(&str, Scenario, u64); 7] = [
         ("lasting mistakes", lasting_mistakes, 300),
         ("changing network", changing_network, 150),
         ("replacements", replacements, 10),
         ("extra hosts", extra_hosts, 20),
         ("divided extra hosts", divided_extra_hosts, 20),
+        ("supporter meets spare host", supporter_meets_spare_host, 10),
+        ("ring of hosts", ring_of_hosts, 50),
     ];
     let factor = std::env::var("KONSUL_TEST_SEED_FACTOR").map_or(1, |factor| factor.parse().unwrap());
     for (name, scenario, seeds) in scenarios {
@@ -421,20 +462,33 @@ fn at_most_one_founder_is_elected_and_its_cluster_serves_once_a_majority_reaches
 }
 
 #[test]
+fn two_clusters_need_twice_the_hosts_of_the_token() {
+    for host_count in 3..=6 {
+        for first_count in 1..host_count {
+            let mut world = World::new(1, 3, host_count, None);
+            world.divide(first_count);
+            world.start_all();
+            (0..5_000).for_each(|_| world.step(0.0));
+            let expected = usize::from(first_count >= 3) + usize::from(host_count - first_count >= 3);
+            assert_eq!(world.founder_count, expected, "{first_count} of {host_count} hosts are cut off");
+        }
+    }
+}
+
+#[test]
 fn the_simulation_catches_a_mutant_of_each_rule() {
-    let table: [(Mutant, Scenario); 12] = [
-        (Mutant::MinorityElects, changing_network),
-        (Mutant::ForgetsVote, changing_network),
+    let table: [(Mutant, Scenario); 11] = [
+        (Mutant::MajorityElects, divided_extra_hosts),
+        (Mutant::ForgetsVote, supporter_meets_spare_host),
         (Mutant::IgnoresTerms, changing_network),
         (Mutant::LeavesSilentCandidate, changing_network),
         (Mutant::NeverReleased, changing_network),
         (Mutant::IgnoresFirewalls, lasting_mistakes),
-        (Mutant::NeverYields, lasting_mistakes),
+        (Mutant::NeverYields, ring_of_hosts),
         (Mutant::LearnsNoAddresses, lasting_mistakes),
         (Mutant::ForgetsUsedToken, replacements),
         (Mutant::DecidesEarly, replacements),
         (Mutant::IgnoresExtraHosts, extra_hosts),
-        (Mutant::IgnoresSilentHosts, divided_extra_hosts),
     ];
     let mut survivors = Vec::new();
     for (mutant, scenario) in table {

@@ -1,4 +1,4 @@
-//! The rules for other clusters and for names, which the simulation does not have.
+//! The rules that the simulation does not have.
 
 use super::*;
 
@@ -8,7 +8,6 @@ fn election(node_count: usize, contacts: Vec<(&str, Contact)>) -> Election {
     let me = Participant { key: OWN_KEY, name: "me".to_owned(), node_count, may_found: true };
     let mut election = Election::resume(me, Vote::default(), Vec::new());
     let addresses: Vec<String> = contacts.iter().map(|(address, _)| (*address).to_owned()).collect();
-    election.set_listed_names(Some(addresses.iter().cloned().map(ListedName::of_address).collect()));
     election.set_addresses("me:1".to_owned(), addresses);
     contacts.into_iter().for_each(|(address, contact)| election.record_contact(address, contact));
     election
@@ -29,13 +28,18 @@ const CANDIDATE: Vote = Vote { term: 1, stance: Stance::Candidate };
 const SUPPORT: Stance = Stance::Supports { candidate: OWN_KEY, term: 1 };
 
 #[test]
-fn only_a_cluster_of_unknown_origin_makes_all_nodes_necessary() {
-    let found = Decision::Found { cluster_version: VERSION_MAX };
-    for (member, forms) in [(Contact::OtherCluster, true), (Contact::UnknownCluster, false)] {
-        let mut election = election(3, vec![("a:1", partner("a:1", SUPPORT)), ("member:1", member)]);
+fn a_candidate_needs_all_nodes_of_the_token_whatever_the_last_one_answers() {
+    let silent = Contact::Silent(String::new());
+    let last_contacts = [
+        (silent, false),
+        (Contact::OtherCluster, false),
+        (Contact::UnknownCluster, false),
+        (partner("b:1", SUPPORT), true),
+    ];
+    for (last, forms) in last_contacts {
+        let mut election = election(3, vec![("a:1", partner("a:1", SUPPORT)), ("b:1", last)]);
         election.set_vote(CANDIDATE);
-        election.record_contact("member:1", Contact::Silent(String::new()));
-        assert_eq!(election.decide() == found, forms);
+        assert_eq!(election.decide() == Decision::Found { cluster_version: VERSION_MAX }, forms);
     }
 }
 
@@ -55,23 +59,4 @@ fn a_suspended_candidate_releases_its_supporters_and_is_no_partner() {
     election.suspend();
     let report = election.report();
     assert!(report.vote.has_withdrawn(1) && report.reached.is_empty(), "{report:?}");
-}
-
-#[test]
-fn the_votes_needed_follow_the_listed_hosts_and_not_their_addresses() {
-    let silent = ["[a]:1", "b:1", "[b]:1"].map(|address| (address, Contact::Silent(String::new())));
-    let mut election = election(3, [&[("a:1", partner("a:1", Stance::Undecided))][..], &silent].concat());
-    let mut names = Vec::new();
-    for name in ["me", "a", "b"] {
-        names.push(ListedName { name: name.to_owned(), addresses: vec![format!("{name}:1"), format!("[{name}]:1")] });
-    }
-    election.set_listed_names(Some(names.clone()));
-    assert_eq!(election.votes_needed(), 2);
-
-    names.push(ListedName::unresolved("c"));
-    election.set_listed_names(Some(names));
-    assert_eq!((election.votes_needed(), election.silent_names()), (3, BTreeSet::from(["b", "c"])));
-
-    election.set_listed_names(None);
-    assert_eq!(election.votes_needed(), 3, "the records have vanished, and the hosts may not have");
 }
