@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::network::AttachedNode;
-use crate::runtime::SimRuntime;
+use crate::runtime::{SimRuntime, on_machine};
 use crate::types::sleep;
 use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{Command, KvWrite};
@@ -31,7 +31,7 @@ pub(crate) struct Clients {
     next_read_id: Arc<AtomicU64>,
     pub(crate) should_stop: Arc<AtomicBool>,
     pub(crate) running_count: Arc<AtomicU64>,
-    /// Whether a leader may answer reads by its lease. As in konsuld, it may not if leadership is transferred.
+    /// Whether some reads rely on the lease, as those with `?leader` do. That is wrong if leadership is transferred or a clock stops.
     pub(crate) allows_lease_reads: bool,
 }
 
@@ -111,7 +111,7 @@ impl Clients {
     }
 
     /// Performs a linearizable read on any node.
-    async fn read(&self, node: &RunningNode, key: String, by_lease: bool) {
+    pub(crate) async fn read(&self, node: &RunningNode, key: String, by_lease: bool) {
         let read = self.next_read_id.fetch_add(1, Ordering::SeqCst);
         let oracle = &self.cluster.oracle;
         oracle.record(Event::ReadBegan { read, node: node.id, key: key.clone() });
@@ -125,6 +125,11 @@ impl Clients {
 
     /// Waits until this node has applied everything that was committed at the time of the call. Returns whether it succeeded.
     pub(crate) async fn catch_up_for_read(&self, node: &RunningNode, by_lease: bool) -> bool {
+        let by_lease = by_lease || self.cluster.mutant == Mutant::ReadsByLease;
+        on_machine(node.id, self.wait_for_read_index(node, by_lease)).await
+    }
+
+    async fn wait_for_read_index(&self, node: &RunningNode, by_lease: bool) -> bool {
         if node.peer_disk_states.is_own_disk_rolled_back() {
             return false;
         }

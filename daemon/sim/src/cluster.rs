@@ -7,6 +7,7 @@ use crate::handover;
 use crate::mutant::Mutant;
 use crate::network::{AttachedNode, Network, RpcSender};
 use crate::oracle::Oracle;
+use crate::runtime::on_machine;
 use crate::sessions;
 use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::{now, sleep, spawn};
@@ -147,6 +148,10 @@ impl Cluster {
         if self.node(id).is_some() {
             return Ok(());
         }
+        on_machine(id, self.start_process(id)).await
+    }
+
+    async fn start_process(&self, id: u64) -> Result<(), String> {
         let disk = self.disk(id);
         let (log, incarnation) = disk.power_cycle();
         let disks = DiskStateTracker::default();

@@ -7,6 +7,7 @@ use crate::distant_voters;
 use crate::event::Event;
 use crate::firewalls;
 use crate::membership_changes;
+use crate::paused_leaders;
 use crate::slow_disks;
 use crate::types::{now, sleep};
 use rand::RngExt as _;
@@ -28,6 +29,8 @@ pub enum FaultScenario {
     All,
     /// Again and again the leader alone is cut off, long enough for another one to end its sessions.
     LonelyLeaders,
+    /// Again and again the leader is paused together with its clock.
+    PausedLeaders,
     /// All of them, while flushes take up to 0.7 s.
     AllOnSlowDisks,
     /// Flushes take up to 2 s. The leader has to stay, and to be replaced in time when it is killed or hands over.
@@ -64,6 +67,7 @@ pub(crate) async fn run(
         match faults {
             FaultScenario::All | FaultScenario::AllDuringRestores => inject_one(cluster, rng, transfers).await?,
             FaultScenario::LonelyLeaders => isolate_leader(cluster).await,
+            FaultScenario::PausedLeaders => paused_leaders::pause_leader(clients, rng).await,
             FaultScenario::AllOnSlowDisks => {
                 let flush = slow_disks::slow_down(cluster, rng, &[100, 360, 1_000]);
                 sleep(flush * rng.random_range(0..8)).await;

@@ -1,7 +1,7 @@
 //! Simulates clusters of Konsul. They use openraft with konsuld's configuration and the replicated state of konsul-state. The
 //! network, the disks and the clocks are simulated from a seed.
 //!
-//! A run takes about a minute of simulated time. Nodes lose their power, network paths are cut in one or both directions, firewalls block
+//! A run takes about a minute of simulated time. Nodes lose their power or are paused, network paths are cut in one or both directions, firewalls block
 //! connections, messages are lost or delayed, disks are slow or reset to an older state, leadership and votes move, and logs are purged.
 //! Meanwhile clients write, read and lock. The module `invariants` has the properties that must hold, one in each file. A run can be repeated
 //! exactly with its seed. [`Mutant`]s prove that the invariants detect a broken product.
@@ -28,6 +28,7 @@ mod mutant;
 mod network;
 mod new_member_reads;
 mod oracle;
+mod paused_leaders;
 mod restores;
 mod runtime;
 mod sessions;
@@ -82,7 +83,8 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     // Each write would also renew the lease, and a restore would replace what the clients have written.
     let is_idle = matches!(faults, FaultScenario::Distance | FaultScenario::AllDuringRestores);
     let client_count = if is_idle { 0 } else { CLIENT_COUNT };
-    let clients = Clients::new(cluster.clone(), client_count, !transfers);
+    let allows_lease_reads = !transfers && faults != FaultScenario::PausedLeaders;
+    let clients = Clients::new(cluster.clone(), client_count, allows_lease_reads);
     for client in 0..client_count {
         types::spawn(clients.clone().run(client, rng.random()));
     }

@@ -136,7 +136,7 @@ pub(crate) async fn renew_session(clients: &Clients, node: &RunningNode, session
     let asks = clients.cluster.mutant != Mutant::RenewsUnasked;
     // In konsuld, a leader without a vote has no lease.
     let may_have_lease = node.leads() && !handlers::leads_as_learner(&node.raft);
-    if !may_have_lease || (asks && !clients.catch_up_for_read(node, clients.allows_lease_reads).await) {
+    if !may_have_lease || (asks && !clients.catch_up_for_read(node, false).await) {
         return false;
     }
     node.state_machine.renew_session(session)

@@ -12,6 +12,8 @@ pub enum Mutant {
     ForgetsVotes,
     /// A leader answers reads without asking whether it still leads.
     ReadsUnasked,
+    /// A default read relies on the lease of the leader.
+    ReadsByLease,
     /// The effect of a command depends on the node.
     AppliesByNode,
     /// The nodes do not compare what they remember of each other's disks.

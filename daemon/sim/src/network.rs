@@ -2,7 +2,7 @@
 
 use crate::disk::Disk;
 use crate::mutant::Mutant;
-use crate::runtime::SimRuntime;
+use crate::runtime::{SimRuntime, on_machine};
 use crate::state_machine::Raft;
 use crate::types::{ElectionGrace, LogId, Records, SimTypes, Vote, now, sleep};
 use konsul_replication::peer::{DiskState, DiskStateTracker};
@@ -203,7 +203,7 @@ impl Network {
         if self.mutant != Mutant::ForgetsDisks {
             self.exchange_disk_states_once(from, (to, life));
         }
-        let response = serve(node).await;
+        let response = on_machine(to, serve(node)).await;
         if !self.is_running(to, life) {
             return lost().await;
         }

@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::oracle::Oracle;
-use crate::runtime::SimInstant;
+use crate::runtime::{SimInstant, time_on_machine};
 use crate::types::{LogId, Records, SimTypes, SnapshotMeta, StoredMembership, now};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -109,7 +109,7 @@ impl SimStateMachine {
 
     /// Returns the time since this incarnation of the node began.
     fn now(&self) -> Timestamp {
-        Timestamp::from_start(now() - self.started_at)
+        Timestamp::from_start(time_on_machine(self.node) - self.started_at)
     }
 
     /// Returns the log entry for a command that this node accepts now. The clocks of the nodes differ by hours.

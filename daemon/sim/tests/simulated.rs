@@ -198,6 +198,12 @@ fn a_leader_that_reads_without_confirming_leadership_is_caught() {
 }
 
 #[test]
+fn a_leader_that_was_paused_with_its_clock_returns_no_replaced_value_unless_it_relies_on_its_lease() {
+    let violation = violation_only_with(Mutant::ReadsByLease, FaultScenario::PausedLeaders);
+    assert_eq!(violation.invariant, "reads_are_linearizable", "{violation:?}");
+}
+
+#[test]
 fn a_leader_that_renews_sessions_without_confirming_leadership_is_caught() {
     let lonely = |mutant, seed| {
         run(seed, Options { fault_duration: Duration::from_secs(12), faults: FaultScenario::LonelyLeaders, mutant })

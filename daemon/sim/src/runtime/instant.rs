@@ -3,7 +3,7 @@
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
 
-/// A point in simulated time. All nodes have the same clock.
+/// A point in simulated time. The clocks of all nodes agree, until one is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SimInstant(pub(super) Duration);
 

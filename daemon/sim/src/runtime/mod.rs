@@ -4,10 +4,12 @@
 //! a watch channel wakes its receivers in a random order.
 
 mod instant;
+mod machine;
 mod scheduler;
 mod timer;
 
 pub(crate) use instant::SimInstant;
+pub(crate) use machine::{on_machine, pause_machine, resume_machine, time_on_machine};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -76,7 +78,10 @@ impl AsyncRuntime for SimRuntime {
             // A panic drops the sender. The result of a detached task has no receiver.
             drop(result.map(|output| sender.send(output)));
         });
-        scheduler::with(|scheduler| scheduler.spawn(task.boxed()));
+        scheduler::with(|scheduler| match scheduler.current_machine {
+            Some(id) => scheduler.spawn(on_machine(id, task).boxed()),
+            None => scheduler.spawn(task.boxed()),
+        });
         receiver.map(|output| output.map_err(|_closed| TaskPanicked)).boxed()
     }
 
@@ -124,6 +129,26 @@ mod tests {
             began.elapsed()
         });
         assert_eq!(elapsed, duration);
+    }
+
+    #[test]
+    fn a_pause_stops_the_tasks_and_the_clock_of_one_machine() {
+        let seconds = Duration::from_secs;
+        let timed_sleep = move || async move {
+            let began = SimInstant::now();
+            SimRuntime::sleep(seconds(2)).await;
+            began.elapsed()
+        };
+        SimRuntime::with_seed(1).block_on(async {
+            let began = SimInstant::now();
+            let sleeping = SimRuntime::spawn(on_machine(1, async move { SimRuntime::spawn(timed_sleep()).await }));
+            SimRuntime::sleep(seconds(1)).await;
+            pause_machine(1);
+            assert_eq!(on_machine(2, timed_sleep()).await, seconds(2));
+            resume_machine(1);
+            assert_eq!(sleeping.await.unwrap().unwrap(), seconds(2));
+            assert_eq!(began.elapsed(), seconds(4));
+        });
     }
 
     #[test]

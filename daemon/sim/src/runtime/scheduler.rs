@@ -1,6 +1,7 @@
 //! Polls the tasks of a simulation in a fixed order. The clock advances only when no task can run.
 
 use super::instant::SimInstant;
+use super::machine::Machine;
 use futures_util::future::BoxFuture;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -27,7 +28,11 @@ pub(super) struct TimerKey {
 
 /// The state of the simulation on this thread.
 pub(super) struct Scheduler {
+    /// The true time.
     pub(super) now: SimInstant,
+    pub(super) machines: BTreeMap<u64, Machine>,
+    /// The machine of the future that is being polled.
+    pub(super) current_machine: Option<u64>,
     pub(super) rng: StdRng,
     pub(super) timers: BTreeMap<TimerKey, Waker>,
     pub(super) has_task_panicked: bool,
@@ -75,6 +80,11 @@ impl Scheduler {
     pub(super) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    /// Returns the time on a machine; `None`: the true time.
+    pub(super) fn read_clock(&self, machine: Option<u64>) -> SimInstant {
+        machine.and_then(|id| self.machines.get(&id)).map_or(self.now, |machine| machine.read_clock(self.now))
     }
 
     pub(super) fn spawn(&mut self, future: BoxFuture<'static, ()>) {
@@ -131,6 +141,8 @@ impl Simulation {
     fn begin(seed: u64) -> Simulation {
         let scheduler = Scheduler {
             now: SimInstant::START,
+            machines: BTreeMap::new(),
+            current_machine: None,
             rng: StdRng::seed_from_u64(seed),
             timers: BTreeMap::new(),
             has_task_panicked: false,
@@ -156,7 +168,7 @@ impl Drop for Simulation {
 
 impl openraft::Instant for SimInstant {
     fn now() -> SimInstant {
-        with(|scheduler| scheduler.now)
+        with(|scheduler| scheduler.read_clock(scheduler.current_machine))
     }
 
     fn checked_add(&self, duration: Duration) -> Option<SimInstant> {

@@ -5,25 +5,37 @@ use super::scheduler::{self, TimerKey};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// Completes at its deadline.
+/// Completes when the clock of its machine reaches the deadline.
 #[derive(Debug)]
-pub(crate) struct Sleep(TimerKey);
+pub(crate) struct Sleep {
+    deadline: SimInstant,
+    machine: Option<u64>,
+    /// The timer has the true time, so a pause of the machine moves it.
+    timer: TimerKey,
+}
 
 impl Sleep {
     pub(super) fn until(deadline: SimInstant) -> Sleep {
-        Sleep(TimerKey { deadline, id: scheduler::with(|scheduler| scheduler.next_id()) })
+        scheduler::with(|scheduler| Sleep {
+            deadline,
+            machine: scheduler.current_machine,
+            timer: TimerKey { deadline, id: scheduler.next_id() },
+        })
     }
 }
 
 impl Future for Sleep {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         scheduler::with(|scheduler| {
-            if scheduler.now >= self.0.deadline {
+            let time_left = self.deadline - scheduler.read_clock(self.machine);
+            if time_left.is_zero() {
                 return Poll::Ready(());
             }
-            scheduler.timers.insert(self.0, context.waker().clone());
+            scheduler.timers.remove(&self.timer);
+            self.timer.deadline = scheduler.now + time_left;
+            scheduler.timers.insert(self.timer, context.waker().clone());
             Poll::Pending
         })
     }
@@ -31,7 +43,7 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        scheduler::with(|scheduler| scheduler.timers.remove(&self.0));
+        scheduler::with(|scheduler| scheduler.timers.remove(&self.timer));
     }
 }
 

@@ -1,0 +1,68 @@
+//! Machines that can be paused together with their clocks, as a hypervisor pauses a virtual machine.
+//!
+//! A future runs on a machine if it is wrapped by [`on_machine`], or was spawned by such a future. All others use the true time.
+
+use super::instant::SimInstant;
+use super::scheduler;
+use std::pin::pin;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+#[derive(Default)]
+pub(super) struct Machine {
+    /// The total time of its past pauses, by which its clock is behind.
+    pub(super) clock_lag: Duration,
+    pause: Option<Pause>,
+}
+
+struct Pause {
+    began_at: SimInstant,
+    /// The tasks that have tried to run meanwhile.
+    waiting: Vec<Waker>,
+}
+
+impl Machine {
+    pub(super) fn read_clock(&self, true_time: SimInstant) -> SimInstant {
+        self.pause.as_ref().map_or(true_time, |pause| pause.began_at) - self.clock_lag
+    }
+}
+
+/// Runs a future with the clock of this machine, and only while the machine is not paused.
+pub(crate) async fn on_machine<F: Future>(id: u64, future: F) -> F::Output {
+    let mut future = pin!(future);
+    std::future::poll_fn(|context| {
+        let is_paused = scheduler::with(|scheduler| {
+            let pause = scheduler.machines.entry(id).or_default().pause.as_mut();
+            pause.map(|pause| pause.waiting.push(context.waker().clone())).is_some()
+        });
+        if is_paused {
+            return Poll::Pending;
+        }
+        let outer = scheduler::with(|scheduler| scheduler.current_machine.replace(id));
+        let polled = future.as_mut().poll(context);
+        scheduler::with(|scheduler| scheduler.current_machine = outer);
+        polled
+    })
+    .await
+}
+
+/// Returns the time that the clock of this machine shows.
+pub(crate) fn time_on_machine(id: u64) -> SimInstant {
+    scheduler::with(|scheduler| scheduler.read_clock(Some(id)))
+}
+
+pub(crate) fn pause_machine(id: u64) {
+    scheduler::with(|scheduler| {
+        scheduler.machines.entry(id).or_default().pause = Some(Pause { began_at: scheduler.now, waiting: Vec::new() });
+    });
+}
+
+pub(crate) fn resume_machine(id: u64) {
+    scheduler::with(|scheduler| {
+        let machine = scheduler.machines.entry(id).or_default();
+        if let Some(Pause { began_at, waiting }) = machine.pause.take() {
+            machine.clock_lag += scheduler.now - began_at;
+            waiting.into_iter().for_each(Waker::wake);
+        }
+    });
+}
