@@ -52,9 +52,6 @@ pub(crate) struct SetConfigurationArgs {
     /// How long a new server must be healthy before it votes
     #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     server_stabilization_time: Option<String>,
-    /// How long a server may be out of contact before it counts as dead and loses its vote until it returns
-    #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
-    dead_server_threshold: Option<String>,
 }
 
 pub(crate) async fn run(autopilot: AutopilotCommand, context: &Context) -> anyhow::Result<Exit> {
@@ -74,7 +71,6 @@ fn describe_configuration(c: &AutopilotConfiguration) -> String {
     let min_quorum = if c.min_quorum == 0 { "automatic".to_owned() } else { c.min_quorum.to_string() };
     output::format_fields(&[
         ("Clean up dead servers", yes_no(c.cleanup_dead_servers).to_owned()),
-        ("Dead after", c.dead_server_threshold.clone().unwrap_or_else(|| "45s".to_owned())),
         ("Min quorum", min_quorum),
         ("Last contact threshold", c.last_contact_threshold.clone()),
         ("Max trailing logs", c.max_trailing_logs.to_string()),

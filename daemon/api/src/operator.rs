@@ -57,9 +57,6 @@ pub struct AutopilotConfiguration {
     pub min_quorum: u64,
     /// The time for which a new server must be healthy before it becomes a voter; a Go duration.
     pub server_stabilization_time: String,
-    /// The silence after which a server is dead. Consul does not have this field, and it is sent only if it is not the default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dead_server_threshold: Option<String>,
     /// A setting of Consul's enterprise edition. It is stored and has no effect.
     pub redundancy_zone_tag: String,
     /// A setting of Consul's enterprise edition. It is stored and has no effect.
@@ -80,7 +77,6 @@ impl Default for AutopilotConfiguration {
             max_trailing_logs: 250,
             min_quorum: 0,
             server_stabilization_time: "10s".to_owned(),
-            dead_server_threshold: None,
             redundancy_zone_tag: String::new(),
             disable_upgrade_migration: false,
             upgrade_version_tag: String::new(),

@@ -1,7 +1,7 @@
 //! Remembers which silent servers have a successor. A server that has lost its vote is a problem until a new server has taken its place.
 //!
-//! Each new voter replaces one silent server. If all answer, and the number of voters becomes even, the new voter is a spare for an hour:
-//! operators and autoscaling groups often add a server before they stop the old one.
+//! Each new voter replaces one silent server. If all answer, the new voters are spares for an hour, provided that they make the number of
+//! voters even: operators and autoscaling groups often add one server, or as many as there are, before they stop the old ones.
 
 use crate::raft::{Consensus, ProposeError};
 use konsul_api::cluster::{Member, MemberState};
@@ -29,6 +29,7 @@ struct Replacement {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Spare {
+    /// The oldest spare. Voters that joined later are spares as well, until they have replaced a server.
     id: u64,
     /// By the cluster clock.
     until_ms: u64,
@@ -44,8 +45,6 @@ pub struct Promotion {
     pub id: u64,
     /// The silent voter that loses its vote in the same change.
     pub demotes: Option<u64>,
-    /// The number of voters after the change.
-    pub voter_count: usize,
 }
 
 impl ReplacedServers {
@@ -70,6 +69,11 @@ impl ReplacedServers {
         self.replaced.iter().any(|replacement| replacement.old == id)
     }
 
+    /// Returns whether this server has lost its vote, and has no successor.
+    pub fn is_missing(&self, id: u64) -> bool {
+        self.missing.contains(&id)
+    }
+
     /// Returns whether this member of a status is a silent learner with a successor.
     pub fn has_replaced(&self, member: &Member) -> bool {
         !member.voter && member.state == Some(MemberState::Down) && self.is_replaced(member.id)
@@ -84,47 +88,52 @@ impl ReplacedServers {
         }
     }
 
-    /// Records that a silent voter loses its vote, without another server getting one. A spare voter that has not expired counts as its
-    /// replacement. Without one, the vote counts as missing.
-    pub fn record_demotion(&mut self, id: u64, now_ms: u64) {
-        if self.is_replaced(id) || self.missing.contains(&id) {
+    /// Records that one of `voters` loses its vote, without another server getting one. A spare counts as its replacement. Without one, the
+    /// vote counts as missing.
+    pub fn record_demotion(&mut self, id: u64, voters: &[u64], now_ms: u64) {
+        if self.is_replaced(id) || self.is_missing(id) {
             return;
         }
-        match self.spare.take() {
-            Some(spare) if spare.id != id && now_ms < spare.until_ms => {
-                self.replaced.push(Replacement { old: id, new: spare.id });
+        let spare = self.spare.take().filter(|spare| id < spare.id && now_ms < spare.until_ms);
+        let first_spare_id = spare.map_or(u64::MAX, |spare| spare.id);
+        let has_begun = self.replaced.iter().any(|pair| pair.new >= first_spare_id);
+        let is_unused =
+            |voter: &&u64| **voter >= first_spare_id && self.replaced.iter().all(|pair| pair.new != **voter);
+        let unused: Vec<u64> = voters.iter().filter(is_unused).copied().collect();
+        match unused.first() {
+            // With an odd number of voters, the cluster has grown.
+            Some(new) if has_begun || voters.len().is_multiple_of(2) => {
+                self.replaced.push(Replacement { old: id, new: *new });
+                self.spare = if unused.len() > 1 { spare } else { None };
             }
             Some(_) | None => self.missing.push(id),
         }
     }
 
-    /// Records that a learner gets a vote. A new server replaces the voter that it demotes, or else the one that is missing longest. It may
-    /// also become the spare.
-    pub fn record_promotion(&mut self, promotion: Promotion, now_ms: u64) {
-        let Promotion { id, demotes, voter_count } = promotion;
+    /// Records that a learner gets a vote beside `voters`. A new server replaces the voter that it demotes, or else the one that is missing
+    /// longest. Otherwise it becomes a spare.
+    pub fn record_promotion(&mut self, promotion: Promotion, voters: &[u64], now_ms: u64) {
+        let Promotion { id, demotes } = promotion;
         // A server that returns only takes its own place.
-        let is_returning =
-            self.missing.contains(&id) || self.replaced.iter().any(|pair| pair.new == id || pair.old == id);
+        let is_returning = self.is_missing(id) || self.replaced.iter().any(|pair| pair.new == id || pair.old == id);
         self.forget(id);
         if is_returning {
             if let Some(silent) = demotes {
-                self.record_demotion(silent, now_ms);
+                self.record_demotion(silent, voters, now_ms);
             }
             return;
         }
-        let old = demotes.or_else(|| self.missing.first().copied());
-        if let Some(old) = old {
-            self.forget(old);
-            self.replaced.push(Replacement { old, new: id });
-        }
         // While the servers are replaced one after the other, the cluster keeps the one that it has too many.
-        let has_spare = old.is_none() || self.spare.is_some_and(|spare| now_ms < spare.until_ms);
-        let has_surplus_voter = voter_count > 3 && voter_count.is_multiple_of(2);
-        self.spare = if has_spare && has_surplus_voter {
-            Some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS })
-        } else {
-            None
-        };
+        let mut first_spare_id = self.spare.filter(|spare| now_ms < spare.until_ms).map(|spare| spare.id);
+        match demotes.or_else(|| self.missing.first().copied()) {
+            Some(old) => {
+                self.forget(old);
+                self.replaced.push(Replacement { old, new: id });
+            }
+            None if voters.len() >= 3 => first_spare_id = Some(first_spare_id.map_or(id, |first| first.min(id))),
+            None => {}
+        }
+        self.spare = first_spare_id.map(|id| Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS });
     }
 
     fn forget(&mut self, id: u64) {
@@ -139,7 +148,8 @@ mod tests {
 
     /// Applies changes to a cluster with this many voters, and returns the ids that count as replaced. `+4` promotes, `-1` demotes, `+4-1`
     /// does both at once, and `later` lets an hour pass.
-    fn replaced_after(mut voter_count: usize, changes: &str) -> Vec<u64> {
+    fn replaced_after(voter_count: u64, changes: &str) -> Vec<u64> {
+        let mut voters: Vec<u64> = (1..=voter_count).collect();
         let mut record = ReplacedServers::default();
         let mut now_ms = 0;
         for change in changes.split(' ') {
@@ -149,21 +159,27 @@ mod tests {
             }
             let (promoted, demoted) = change.split_once('-').unwrap_or((change, ""));
             let demotes = demoted.parse().ok();
-            voter_count = voter_count + usize::from(!promoted.is_empty()) - usize::from(demotes.is_some());
-            match promoted.parse() {
-                Ok(id) => record.record_promotion(Promotion { id, demotes, voter_count }, now_ms),
-                Err(_) => record.record_demotion(demotes.unwrap(), now_ms),
+            let promoted = promoted.parse().ok();
+            match promoted {
+                Some(id) => record.record_promotion(Promotion { id, demotes }, &voters, now_ms),
+                None => record.record_demotion(demotes.unwrap(), &voters, now_ms),
             }
+            voters.retain(|voter| Some(*voter) != demotes);
+            voters.extend(promoted);
         }
         (1..10).filter(|id| record.is_replaced(*id)).collect()
     }
 
     #[test]
     fn a_silent_server_counts_as_replaced_only_if_a_new_one_has_come_for_it() {
-        let table: [(&str, usize, &str, &[u64]); 14] = [
+        let table: [(&str, u64, &str, &[u64]); 18] = [
             ("each is stopped first", 3, "+4-1 +5-2 +6-3", &[1, 2, 3]),
             ("each is added first", 3, "+4 +5-1 +6-2 -3", &[1, 2, 3]),
             ("the same, slowly", 3, "+4 -1 +5 -2 +6 -3", &[1, 2, 3]),
+            ("all are added first", 3, "+4 +5 +6 -1 -2 -3", &[1, 2, 3]),
+            ("a cluster grows to five, and then two fail", 3, "+4 +5 -1 -2", &[]),
+            ("one is replaced, the cluster grows to five, and one fails", 3, "+4 -1 +5 +6 -2", &[1]),
+            ("a new cluster of four loses one", 1, "+2 +3 +4 -2 -1", &[2]),
             ("one of five fails", 5, "-1", &[]),
             ("two of five fail, and one new server comes", 5, "-1 -2 +6", &[1]),
             ("two of five fail, and one returns", 5, "-1 -2 +2", &[]),
@@ -185,7 +201,7 @@ mod tests {
     fn a_repeated_promotion_replaces_no_second_server() {
         let mut record = ReplacedServers { missing: vec![1, 2], ..ReplacedServers::default() };
         for _ in 0..2 {
-            record.record_promotion(Promotion { id: 6, demotes: None, voter_count: 4 }, 0);
+            record.record_promotion(Promotion { id: 6, demotes: None }, &[3, 4, 5], 0);
         }
         assert_eq!(encode_versioned(FORMAT_VERSION, &record), [1, 1, 2, 1, 1, 6, 0]);
     }

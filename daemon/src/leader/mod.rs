@@ -21,6 +21,7 @@ mod services;
 mod sessions;
 mod signing_keys;
 
+pub use autopilot::resignation::{MESSAGE_TAG as RESIGNATION_TAG, Resignations};
 pub use autopilot::{Report, ServerReport};
 pub use members::CONSUL_VERSION;
 
@@ -57,6 +58,7 @@ pub struct LeaderDeps {
     pub agent_liveness: AgentLiveness,
     pub address_resolver: CatalogAddressResolver,
     pub external_checks: ExternalChecks,
+    pub resignations: Resignations,
 }
 
 /// The settings of the duties.

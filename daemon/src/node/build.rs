@@ -11,12 +11,11 @@ use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
 use crate::cluster::enrol::EnrollerDeps;
 use crate::cluster::forming::static_peers::{MayFormCluster, NewStaticPeer};
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
-use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::new_node::NewNodeConfig;
 use crate::config::{Config, FounderPolicy, TlsMode};
 use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
-use crate::leader::{LeaderConfig, LeaderDeps};
+use crate::leader::{LeaderConfig, LeaderDeps, Resignations};
 use crate::metrics::Metrics;
 use crate::peer::{LocalIdentity, Transport};
 use crate::raft::{LocalFaults, RaftConfig};
@@ -177,7 +176,7 @@ pub(super) fn leader_deps(
     parts: &EnrollerDeps,
     metrics: &Metrics,
     issuer: &Issuer,
-    agents: &AgentLiveness,
+    resignations: &Resignations,
 ) -> LeaderDeps {
     metrics.raft.compare_interval_seconds.set(config.raft.compare_interval.as_secs_f64());
     LeaderDeps {
@@ -199,7 +198,8 @@ pub(super) fn leader_deps(
         ),
         ca: parts.ca.clone(),
         issuer: issuer.clone(),
-        agent_liveness: agents.clone(),
+        agent_liveness: parts.agent_liveness.clone(),
+        resignations: resignations.clone(),
         address_resolver: CatalogAddressResolver::new(
             parts.consensus.clone(),
             config.node.address.clone(),

@@ -15,6 +15,7 @@ use crate::cluster::liveness::{self, AgentLiveness};
 use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
 use crate::issuer::{Issuer, MESSAGE_TAG};
+use crate::leader::{RESIGNATION_TAG, Resignations};
 use crate::link::{self, Links};
 use crate::peer::{
     AgentConnection, DiskStateTracker, Greeting, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
@@ -46,6 +47,7 @@ pub(super) struct PeerServices {
     pub(super) acl_refusals: Refusals,
     pub(super) address_resolver: CatalogAddressResolver,
     pub(super) links: Links,
+    pub(super) resignations: Resignations,
     pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
@@ -63,6 +65,7 @@ impl MemberRequestHandler for PeerServices {
             Some(&restore_check::MESSAGE_TAG) => {
                 restore_check::respond_with_shortage(&self.consensus, &self.space, &request)
             }
+            Some(&RESIGNATION_TAG) => self.resignations.record(from.node_id),
             Some(&refusals::MESSAGE_TAG) => self.respond_with_refusals(&request),
             Some(_) | None => match &self.ca {
                 Some(ca) => ca.respond(from, request).await,

@@ -52,6 +52,7 @@ use crate::cluster::local_address;
 use crate::cluster::token::{BadToken, Purpose, Token};
 use crate::config::{Config, LoadedConfig};
 use crate::http::{AdminSocketError, HostContext, PortKind, TlsPort};
+use crate::leader::Resignations;
 use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
@@ -105,6 +106,7 @@ pub struct RunningNode {
     supervisor: Supervisor,
     admin_socket: Option<SocketFileGuard>,
     rejoin: RejoinMonitor,
+    resignations: Resignations,
     /// The name that `cluster init` has given to the datacenter, if this process has started with another one.
     new_name: Option<String>,
 }
@@ -404,6 +406,13 @@ impl RunningNode {
     /// Stops the parts of the node in order.
     pub async fn drain(mut self, end: ExitReason) {
         self.supervisor.report_stopping();
+        if end == ExitReason::Requested && self.resignations.is_surplus_voter() {
+            supervise::report_shutdown_step(&self.supervisor, "giving up its vote");
+            self.resignations.give_up_vote().await;
+            let resignations = self.resignations.clone();
+            let announcing = async move { resignations.announce().await };
+            self.tasks.spawn(self.stop_peers.clone().run_until_cancelled_owned(announcing));
+        }
         supervise::report_shutdown_step(&self.supervisor, "transferring leadership");
         // First, while everything still works: pending writes are then forwarded to the new leader and not lost.
         begin_drain(&self.consensus).await;

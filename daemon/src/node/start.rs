@@ -31,6 +31,7 @@ use crate::config::Config;
 use crate::dns::{self, DnsForAgents};
 use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, WaitingNode};
 use crate::issuer::Issuer;
+use crate::leader::Resignations;
 use crate::link::{LinkDeps, Links};
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
@@ -120,6 +121,7 @@ struct StartingMember {
     ca: Option<ClusterCa>,
     issuer: Issuer,
     liveness: AgentLiveness,
+    resignations: Resignations,
 }
 
 impl Node {
@@ -391,6 +393,7 @@ impl Node {
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
         let liveness = AgentLiveness::new(clock);
+        let resignations = Resignations::new(consensus.clone(), clock, config.cluster.peers.len());
         Ok(StartingMember {
             config,
             clock,
@@ -403,6 +406,7 @@ impl Node {
             ca,
             issuer,
             liveness,
+            resignations,
         })
     }
 }
@@ -423,7 +427,7 @@ impl StartingMember {
             datacenter: config.http.datacenter.clone(),
             static_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
         };
-        let leader_deps = build::leader_deps(config, &enroller_deps, metrics, issuer, liveness);
+        let leader_deps = build::leader_deps(config, &enroller_deps, metrics, issuer, &self.resignations);
         let address_resolver = leader_deps.address_resolver.clone();
         member_tasks::spawn_all(leader_deps, config, &work.tasks, &work.stop_peers);
         let tasks = work.tasks.clone();
@@ -448,6 +452,7 @@ impl StartingMember {
             acl_refusals: open.access.acl.refusals().clone(),
             address_resolver,
             links: open.access.links.clone(),
+            resignations: self.resignations.clone(),
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
@@ -529,6 +534,18 @@ impl StartingMember {
         };
         Box::pin(gate.open_when_ready(&tasks, &stop_peers)).await;
         let new_name = datacenter::load_if_changed(&config)?;
-        Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin, new_name })
+        let resignations = self.resignations;
+        Ok(RunningNode {
+            consensus,
+            peer_pool,
+            tasks,
+            http,
+            stop_peers,
+            supervisor,
+            admin_socket,
+            rejoin,
+            resignations,
+            new_name,
+        })
     }
 }

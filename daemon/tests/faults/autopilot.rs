@@ -1,11 +1,10 @@
 //! Autopilot on real processes. Silent voters lose their votes when that is safe, and get them back when they return. New nodes get votes
-//! when they are stable, and a member that only restarts keeps its vote.
+//! when they are stable, and a server that shuts down gives up a surplus vote.
 
 use crate::support::members::{wait_audited, wait_members};
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
 use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, RaftConfiguration};
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
@@ -40,23 +39,17 @@ fn raft(node: &Node) -> RaftConfiguration {
     reply.json()
 }
 
-/// Returns all numbers of voters that were observed until only `last` are left.
-fn watch_voters(node: &Node, last: usize) -> BTreeSet<usize> {
-    let mut seen = BTreeSet::new();
-    wait_until(&format!("{last} voters are left"), || {
+fn wait_voters(node: &Node, count: usize) {
+    wait_until(&format!("{count} voters are left"), || {
         let now = node.status()?.members.iter().filter(|member| member.voter).count();
-        seen.insert(now);
-        ensure(now == last, format!("{now} voters"))
+        ensure(now == count, format!("{now} voters"))
     });
-    seen
 }
 
 #[test]
 fn two_of_five_voters_are_demoted_while_down_and_promoted_with_the_same_ids_on_return() {
     let cluster = stable_cluster(5, 0);
     let leader = &cluster.nodes[cluster.leader()];
-    let after = Duration::from_secs(6);
-    configure(leader, r#"{"DeadServerThreshold":"6s"}"#);
     let storm = Writers::start(&[leader.http], 2, "w");
     storm.wait_progress(20);
     let dead: Vec<&Node> = cluster.followers()[..2].iter().map(|at| &cluster.nodes[*at]).collect();
@@ -66,12 +59,7 @@ fn two_of_five_voters_are_demoted_while_down_and_promoted_with_the_same_ids_on_r
     let ids = |node: &Node| node.status().unwrap().members.iter().map(|m| (m.id, m.name.clone())).collect::<Vec<_>>();
     let members = ids(leader);
     dead.iter().for_each(|node| node.kill9());
-    let died = Instant::now();
-    let seen = watch_voters(leader, 3);
-    println!("both have lost their votes {} ms after they died", died.elapsed().as_millis());
-    assert!(seen.contains(&4), "both lost their votes at once: {seen:?}");
-    // Silence is measured from the last heartbeat, which was a moment earlier on a busy machine.
-    assert!(died.elapsed() + Duration::from_secs(2) >= after, "they were not silent for long enough");
+    wait_voters(leader, 3);
     assert_eq!(ids(leader), members, "they are still members");
     for node in &dead {
         wait_audited(leader, "member.demote", &["autopilot", &node.name]);
@@ -102,7 +90,6 @@ fn two_of_five_voters_are_demoted_while_down_and_promoted_with_the_same_ids_on_r
 fn a_dead_voter_of_three_is_removed_only_if_min_quorum_is_two() {
     let cluster = Cluster::start(3);
     let leader = &cluster.nodes[cluster.leader()];
-    configure(leader, r#"{"DeadServerThreshold":"2s"}"#);
     let dead = &cluster.nodes[cluster.followers()[0]];
     dead.kill9();
     wait_until("it is dead for long enough to be removed", || {
@@ -121,29 +108,24 @@ fn a_dead_voter_of_three_is_removed_only_if_min_quorum_is_two() {
     // The remaining follower also accepts both requests: it forwards them to the leader.
     let other = cluster.running().find(|node| node.name != leader.name).unwrap();
     assert_eq!(health(other).unwrap().0, 429);
-    configure(other, r#"{"DeadServerThreshold":"2s","MinQuorum":2}"#);
+    configure(other, r#"{"MinQuorum":2}"#);
     wait_members(&[leader, other], 2, 1);
     assert!(leader.client().put("a", "", b"b").unwrap().is_true());
 }
 
 #[test]
-fn a_restarted_voter_keeps_its_id_and_vote() {
+fn a_surplus_voter_gives_up_its_vote_before_it_stops_and_gets_it_back_sooner_than_a_new_server() {
     let cluster = stable_cluster(5, 0);
-    let leader = &cluster.nodes[cluster.leader()];
-    configure(leader, r#"{"DeadServerThreshold":"10s","ServerStabilizationTime":"10s"}"#);
-    let before = raft(leader);
-    for at in cluster.followers().into_iter().take(2) {
-        cluster.nodes[at].kill9();
-        wait_until("the leader misses it", || {
-            let (code, _) = health(leader)?;
-            ensure(code == 429, "healthy")
-        });
-        cluster.nodes[at].start();
-        cluster.wait_healthy();
-    }
-    let after = raft(leader);
-    let votes = |raft: &RaftConfiguration| raft.servers.iter().map(|s| (s.id.clone(), s.voter)).collect::<Vec<_>>();
-    assert_eq!((votes(&after), after.index), (votes(&before), before.index), "the membership was touched");
+    let stopped = &cluster.nodes[cluster.leader()];
+    let other = &cluster.nodes[cluster.followers()[0]];
+    configure(stopped, r#"{"ServerStabilizationTime":"1h"}"#);
+    let votes = |raft: RaftConfiguration| raft.servers.into_iter().map(|s| (s.id, s.voter)).collect::<Vec<_>>();
+    let before = votes(raft(other));
+    stopped.terminate();
+    wait_audited(other, "member.demote", &[&stopped.name, "shutting down"]);
+    stopped.start();
+    cluster.wait_healthy();
+    assert_eq!(votes(raft(other)), before);
 }
 
 #[test]

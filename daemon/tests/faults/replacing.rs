@@ -1,12 +1,13 @@
 //! All servers are replaced by new ones with other names, as fast as an operator who waits for each vote can do it.
 
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Writers, check_writes, joined_cluster, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, Timing, Writers, check_writes, joined_cluster, konsulctl, wait_until};
 use konsul_api::problems::Problems;
+use std::thread;
+use std::time::Duration;
 
-fn start_cluster() -> Cluster {
-    let cluster = joined_cluster(Options { nodes: 3, spare: 3, ..Options::default() });
-    // A silent voter keeps its vote for 45 s unless a new one takes it.
+fn start_cluster(timing: Timing) -> Cluster {
+    let cluster = joined_cluster(Options { nodes: 3, spare: 3, timing, ..Options::default() });
     konsulctl::run_ok(&cluster.nodes[0], "autopilot set --server-stabilization-time 3s");
     cluster
 }
@@ -27,18 +28,38 @@ fn join(new: &Node, member: &Node) {
     });
 }
 
-fn replace_all(replace: impl Fn(&Node, &Node, &Node)) {
-    let cluster = start_cluster();
+fn replace_one_by_one(replace: impl Fn(&Node, &Node, &Node)) {
+    replace_all(Timing::Wan, |cluster| {
+        for (at, (old, new)) in cluster.nodes.iter().zip(&cluster.spare).enumerate() {
+            let member = if at == 0 { &cluster.nodes[2] } else { &cluster.spare[0] };
+            replace(old, new, member);
+        }
+    });
+}
+
+/// Adds three servers, and then stops the old ones at this interval, without waiting for each to end.
+fn add_three_and_stop_three(timing: Timing, interval: Duration, stop: fn(&Node)) {
+    replace_all(timing, |cluster| {
+        cluster.spare.iter().for_each(|new| join(new, &cluster.nodes[0]));
+        thread::scope(|scope| {
+            for (position, old) in (0..).zip(&cluster.nodes) {
+                scope.spawn(move || {
+                    thread::sleep(interval * position);
+                    stop(old);
+                });
+            }
+        });
+    });
+}
+
+fn replace_all(timing: Timing, replace: impl Fn(&Cluster)) {
+    let cluster = start_cluster(timing);
     let addresses: Vec<_> = cluster.nodes.iter().chain(&cluster.spare).map(|node| node.http).collect();
     let writers = Writers::start(&addresses, 4, "w");
-    for (at, (old, new)) in cluster.nodes.iter().zip(&cluster.spare).enumerate() {
-        let member = if at == 0 { &cluster.nodes[2] } else { &cluster.spare[0] };
-        replace(old, new, member);
-    }
+    replace(&cluster);
     writers.wait_progress(50);
     let written = writers.finish();
     check_writes(&cluster.spare.iter().collect::<Vec<_>>(), "w/", &written);
-    konsulctl::run_ok(&cluster.spare[0], "autopilot set --dead-server-threshold 5s");
     wait_until("the replaced servers are no problem", || {
         let reply = cluster.spare[0].get("/v1/cluster/problems").map_err(|error| error.to_string())?;
         let found: Problems = serde_json::from_slice(&reply.body).map_err(|error| error.to_string())?;
@@ -55,7 +76,7 @@ fn replace_all(replace: impl Fn(&Node, &Node, &Node)) {
 
 #[test]
 fn each_server_is_stopped_before_its_successor_joins() {
-    replace_all(|old, new, member| {
+    replace_one_by_one(|old, new, member| {
         old.kill9();
         join(new, member);
     });
@@ -63,10 +84,31 @@ fn each_server_is_stopped_before_its_successor_joins() {
 
 #[test]
 fn each_server_is_stopped_as_soon_as_its_successor_votes() {
-    replace_all(|old, new, member| {
+    replace_one_by_one(|old, new, member| {
         join(new, member);
         old.kill9();
     });
+}
+
+#[test]
+fn three_servers_are_added_and_the_old_ones_shut_down_together() {
+    add_three_and_stop_three(Timing::Wan, Duration::ZERO, Node::terminate);
+}
+
+#[test]
+fn three_servers_are_added_and_the_old_ones_shut_down_at_intervals() {
+    thread::scope(|scope| {
+        for seconds in [2, 15, 60] {
+            scope.spawn(move || {
+                add_three_and_stop_three(Timing::Wan, Duration::from_secs(seconds), Node::terminate);
+            });
+        }
+    });
+}
+
+#[test]
+fn three_servers_are_added_and_the_old_ones_are_killed_at_intervals() {
+    add_three_and_stop_three(Timing::Lan, Duration::from_secs(5), Node::kill9);
 }
 
 #[test]

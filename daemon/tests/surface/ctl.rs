@@ -416,13 +416,12 @@ fn discovery(ctl: &Ctl, node: SocketAddr, name: &str) {
 
 fn autopilot(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     assert_eq!(ctl.json(node, "autopilot get")["ServerStabilizationTime"], "10s");
-    let set = ctl.json(node, "autopilot set --server-stabilization-time 7s --dead-server-threshold 2m --min-quorum 1");
-    assert_eq!((&set["ServerStabilizationTime"], &set["DeadServerThreshold"]), (&"7s".into(), &"2m0s".into()));
+    let set = ctl.json(node, "autopilot set --server-stabilization-time 7s --min-quorum 1");
+    assert_eq!((&set["ServerStabilizationTime"], &set["MinQuorum"]), (&"7s".into(), &1.into()));
     // Settings that the command does not name remain unchanged.
     ctl.run_ok(node, "autopilot set --max-trailing-logs 500");
     let words = ctl.run_ok(node, "autopilot get");
-    assert!(words.contains("500") && words.contains("2m0s") && words.contains("7s"), "{words}");
-    assert!(ctl.run_failing(node, "autopilot set --dead-server-threshold 1s").contains("at least 2s"));
+    assert!(words.contains("500") && words.contains("7s"), "{words}");
     assert_eq!(ctl.run(node, "autopilot set").status.code(), Some(2));
     let leader = &cluster.nodes[cluster.leader()].name;
     // The leader is new, and has to hear from every server first.

@@ -1,7 +1,7 @@
 //! Applies the planned step: one change in each round. The next round plans a failed step again.
 
 use super::super::LeaderDeps;
-use super::plan::{RemovalReason, Step};
+use super::plan::{Absence, RemovalReason, Step};
 use crate::audit::{Event, Outcome, event};
 use crate::cluster::replaced_servers::{Promotion, ReplacedServers};
 use crate::raft::{Change, ChangeError, Consensus, ObservedMembership, ProposeError};
@@ -20,7 +20,7 @@ enum RecordError {
 pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let change = match step {
         Step::HandOver { to } => {
-            tracing::info!(to, "autopilot transfers leadership, because this node is about to be removed");
+            tracing::info!(to, "autopilot transfers leadership, because this node is about to lose its vote");
             if let Err(error) = deps.consensus.membership().step_down_to(*to).await {
                 tracing::warn!(to, %error, "leadership was not transferred; autopilot tries again");
             }
@@ -30,7 +30,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
         Step::Promote { id, replaces, demotes } => {
             Change::Promote { id: *id, replaces: replaces.clone(), demotes: *demotes }
         }
-        Step::Demote { id } => Change::Demote { id: *id },
+        Step::Demote { id, .. } => Change::Demote { id: *id },
         Step::Remove { id, .. } => Change::Remove { id: *id },
     };
     // The change is needed even if the record cannot be written, as on a full disk.
@@ -55,12 +55,11 @@ async fn record_replacement(consensus: &Consensus, seen: &ObservedMembership, st
     let now_ms = consensus.state().cluster_clock().now().cluster_ms;
     let mut after = before.clone();
     after.retain_members(|id| seen.member(id).is_some());
+    let voters: Vec<u64> = seen.members.iter().filter(|member| member.is_voter).map(|member| member.peer.id).collect();
     match step {
-        Step::Demote { id } => after.record_demotion(*id, now_ms),
+        Step::Demote { id, .. } => after.record_demotion(*id, &voters, now_ms),
         Step::Promote { id, replaces, demotes } if replaces.is_empty() => {
-            let voters_before = seen.members.iter().filter(|member| member.is_voter).count();
-            let voter_count = if demotes.is_some() { voters_before } else { voters_before + 1 };
-            after.record_promotion(Promotion { id: *id, demotes: *demotes, voter_count }, now_ms);
+            after.record_promotion(Promotion { id: *id, demotes: *demotes }, &voters, now_ms);
         }
         // A promotion that replaces a member with the same name needs no record, because that member leaves in the same change.
         Step::Promote { .. } | Step::Flatten | Step::HandOver { .. } | Step::Remove { .. } => {}
@@ -81,7 +80,7 @@ fn report_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let metrics = &deps.metrics.autopilot;
     match step {
         Step::Flatten | Step::HandOver { .. } => {}
-        Step::Demote { id } => report_demotion(deps, seen, *id),
+        Step::Demote { id, why } => report_demotion(deps, seen, *id, *why),
         Step::Promote { id, replaces, demotes } => {
             let name = member_name(seen, *id);
             tracing::info!(node = id, %name, ?replaces, "a node became a voter");
@@ -89,7 +88,7 @@ fn report_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
             let instead = if replaces.is_empty() { String::new() } else { format!(" in place of {replaces:?}") };
             record_in_audit(deps, event::MEMBER_PROMOTE, format!("{name} (node {id}){instead}"));
             if let Some(silent) = demotes {
-                report_demotion(deps, seen, *silent);
+                report_demotion(deps, seen, *silent, Absence::Silent);
             }
         }
         Step::Remove { id, why } => {
@@ -105,12 +104,20 @@ fn report_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     }
 }
 
-fn report_demotion(deps: &LeaderDeps, seen: &ObservedMembership, id: u64) {
-    deps.metrics.autopilot.demotions.inc();
+fn report_demotion(deps: &LeaderDeps, seen: &ObservedMembership, id: u64, why: Absence) {
     let name = member_name(seen, id);
-    let why = "without contact to the leader; it votes again when it returns";
-    tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
-    record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
+    let why = match why {
+        Absence::Silent => {
+            deps.metrics.autopilot.demotions.inc();
+            tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
+            "without contact to the leader"
+        }
+        Absence::Stopping => {
+            tracing::info!(node = id, %name, "a node that shuts down gave up its vote until it returns");
+            "shutting down"
+        }
+    };
+    record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}; it votes again when it returns"));
 }
 
 fn member_name(seen: &ObservedMembership, id: u64) -> String {

@@ -10,7 +10,7 @@ use crate::clock::Timestamp;
 use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::{ObservedMember, ObservedMembership};
 use konsul_api::time::millis;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Entries younger than this do not count as missing, because under load some are always in transit.
@@ -76,12 +76,13 @@ impl HealthTracker {
         seen: &ObservedMembership,
         configured_voters: usize,
         record: &ReplacedServers,
+        stopping: &BTreeSet<u64>,
     ) -> Inputs {
-        let servers = seen.members.iter().map(|member| self.server_input(member, record)).collect();
+        let servers = seen.members.iter().map(|member| self.server_input(member, record, stopping)).collect();
         Inputs { configured_voters, joint: seen.is_joint_config, settled: seen.is_committed, servers }
     }
 
-    fn server_input(&self, member: &ObservedMember, record: &ReplacedServers) -> Server {
+    fn server_input(&self, member: &ObservedMember, record: &ReplacedServers, stopping: &BTreeSet<u64>) -> Server {
         let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
         Server {
             id: member.peer.id,
@@ -91,6 +92,8 @@ impl HealthTracker {
             stays_learner: member.stays_learner,
             retired: member.is_id_retired,
             replaced: !member.is_voter && record.is_replaced(member.peer.id),
+            missed: record.is_missing(member.peer.id),
+            stopping: stopping.contains(&member.peer.id),
             healthy,
             stable_since: stable_since.as_millis(),
             heard_at: heard_at.as_millis(),
@@ -167,7 +170,8 @@ mod tests {
     }
 
     fn server(tracker: &HealthTracker, seen: &ObservedMembership, id: u64) -> Server {
-        tracker.inputs(seen, 3, &ReplacedServers::default()).servers.into_iter().find(|server| server.id == id).unwrap()
+        let inputs = tracker.inputs(seen, 3, &ReplacedServers::default(), &BTreeSet::new());
+        inputs.servers.into_iter().find(|server| server.id == id).unwrap()
     }
 
     #[test]

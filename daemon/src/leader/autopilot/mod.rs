@@ -1,10 +1,12 @@
 //! Autopilot keeps the membership in the intended state. Each round observes the members (`inputs`), decides with a pure function
-//! (`plan`), makes at most one change (`apply`), and publishes its observations (`report`).
+//! (`plan`), makes at most one change (`apply`), and publishes its observations (`report`). A server that shuts down
+//! announces that (`resignation`).
 
 mod apply;
 mod inputs;
 mod plan;
 mod report;
+pub(super) mod resignation;
 
 pub use report::{Report, ServerReport};
 
@@ -61,7 +63,8 @@ impl Autopilot {
         let now = self.clock.now();
         self.tracker.observe(&seen, &HealthLimits::from_config(&policy, &self.deps), now);
         let (replaced, _) = ReplacedServers::read(&consensus.state().view()?)?;
-        let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters, &replaced);
+        let stopping = self.deps.resignations.stopping_servers();
+        let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters, &replaced, &stopping);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
         self.publish_report(&seen, &plan, &replaced);
         self.log_plan(&plan);

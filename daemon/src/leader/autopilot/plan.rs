@@ -7,7 +7,7 @@
 //!
 //! Three guarantees hold for all inputs:
 //! - No change is started that the remaining voters could not commit.
-//! - Silent voters keep their votes if fewer than [`voters_min`] voters would remain. A cluster that shrank to the reachable members
+//! - Silent and stopping voters keep their votes if fewer than [`voters_min`] voters would remain. A cluster that shrank to the reachable members
 //!   could no longer distinguish a failed node from a partition.
 //! - A silent voter loses its vote, but not its identity. When it returns it is a learner, and becomes a voter again as soon as it
 //!   is stable. It is removed only if it stays away for days, or for an hour after a new server has replaced it.
@@ -49,6 +49,12 @@ pub(super) struct Server {
     /// Whether a new server has taken its place: see `cluster::replaced_servers`.
     #[cfg_attr(test, serde(default))]
     pub(super) replaced: bool,
+    /// Whether it has lost its vote, and no new server has taken its place.
+    #[cfg_attr(test, serde(default))]
+    pub(super) missed: bool,
+    /// Whether it has announced that it shuts down.
+    #[cfg_attr(test, serde(default))]
+    pub(super) stopping: bool,
     /// Whether it answers and has caught up.
     pub(super) healthy: bool,
     /// The time since which `healthy` has its value.
@@ -62,15 +68,22 @@ pub(super) struct Server {
 pub(super) enum Step {
     /// Completes a change that another leader started.
     Flatten,
-    /// Transfers leadership, because this leader is about to be removed.
+    /// Transfers leadership, because this leader is about to lose its vote.
     HandOver { to: u64 },
     /// Makes a learner a voter. It replaces earlier members with the same name, if there are any. In the same change, a silent
     /// voter may lose its vote.
     Promote { id: u64, replaces: BTreeSet<u64>, demotes: Option<u64> },
-    /// Takes the vote of a silent voter until it returns.
-    Demote { id: u64 },
+    /// Takes the vote of a voter until it returns.
+    Demote { id: u64, why: Absence },
     /// Removes a member. Its id is never used again.
     Remove { id: u64, why: RemovalReason },
+}
+
+/// The reason for taking a vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Absence {
+    Silent,
+    Stopping,
 }
 
 /// The reason for removing a member.
@@ -113,6 +126,7 @@ pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan 
             .or_else(|| planner.plan_promotion())
             .or_else(|| planner.remove_replaced())
             .or_else(|| planner.demote_silent_voter())
+            .or_else(|| planner.demote_stopping_voter())
             .or_else(|| planner.remove_silent_learner())
     } else {
         planner.notes.push("the newest membership is not committed yet".to_owned());
@@ -123,12 +137,11 @@ pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan 
 
 /// Returns the minimum number of voters that a clean-up may leave. The policy can set it. The default is a majority of the intended
 /// voters, and at least three: with fewer, the cluster would not survive the next failure or partition.
-pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
+pub(super) fn voters_min(policy: &AutopilotConfig, configured_voters: usize, voter_count: usize) -> usize {
     if policy.min_quorum > 0 {
         return usize::try_from(policy.min_quorum).unwrap_or(usize::MAX);
     }
-    let intended_voters = inputs.configured_voters.max(inputs.voters().count());
-    majority(intended_voters).max(FAULT_TOLERANT_VOTERS_MIN)
+    majority(configured_voters.max(voter_count)).max(FAULT_TOLERANT_VOTERS_MIN)
 }
 
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
@@ -138,9 +151,9 @@ const SILENT_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
 /// The delay for a server that was replaced. It would hold up upgrades and CA rotations, but may also just have been rebooting.
 const REPLACED_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
 
-/// A new voter takes the vote of one that has been silent for this long. The time can be short, because the cluster keeps its number of
-/// voters, and the silent one gets a vote again when it returns.
-const VOTE_HANDOVER_DELAY: Duration = Duration::from_secs(1);
+/// An unhealthy voter loses its vote after this silence. The time can be short, because three voters remain, and the silent one votes again
+/// when it returns.
+pub(super) const DEMOTION_DELAY: Duration = Duration::from_secs(1);
 
 /// With fewer voters, no voter may fail.
 const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
@@ -194,9 +207,8 @@ impl<'i> Planner<'i> {
         let retired: Vec<&Server> = self.inputs.servers.iter().filter(|server| server.retired).collect();
         for server in retired {
             if server.leader {
-                let successor = self.inputs.voters().find(|voter| !voter.leader && !voter.retired && voter.healthy);
-                match successor {
-                    Some(successor) => return Some(Step::HandOver { to: successor.id }),
+                match self.hand_over() {
+                    Some(step) => return Some(step),
                     None => self.add_note(format!(
                         "{server} is the leader and was removed, but no other voter can become the leader"
                     )),
@@ -211,13 +223,19 @@ impl<'i> Planner<'i> {
         None
     }
 
+    /// Transfers leadership to a healthy voter that stays.
+    fn hand_over(&self) -> Option<Step> {
+        let mut staying = self.inputs.voters().filter(|voter| !voter.retired && !voter.stopping);
+        staying.find(|voter| !voter.leader && voter.healthy).map(|successor| Step::HandOver { to: successor.id })
+    }
+
     /// Returns a learner with the same name that is ready to replace this voter.
     fn ready_replacement(&self, voter: &Server) -> Option<&'i Server> {
         self.inputs.learners().find(|learner| learner.succeeds(voter) && self.may_vote(learner) && learner.healthy)
     }
 
     fn may_vote(&self, server: &Server) -> bool {
-        !server.stays_learner && !server.retired && self.inputs.successor_of(server).is_none()
+        !server.stays_learner && !server.retired && !server.stopping && self.inputs.successor_of(server).is_none()
     }
 
     /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this server. If not, adds a
@@ -265,19 +283,21 @@ impl<'i> Planner<'i> {
         let replaces: BTreeSet<u64> = self.inputs.voters_with_same_name(learner).map(|voter| voter.id).collect();
         // A silent voter is demoted in the same change. With one more voter beside it, the stop of the next server would end the quorum.
         let may_demote = replaces.is_empty() && self.policy.cleanup_dead_servers;
-        let demotes =
-            if may_demote { self.silent_voters(VOTE_HANDOVER_DELAY).first().map(|silent| silent.id) } else { None };
+        let demotes = if may_demote { self.silent_voters().first().map(|silent| silent.id) } else { None };
         Some(Step::Promote { id: learner.id, replaces, demotes })
     }
 
-    /// Returns how long a new member must have been healthy before it becomes a voter. The time is zero if the member is missing as
-    /// a voter, because it replaces an earlier one or the cluster is incomplete: waiting would then be the greater risk.
+    /// Returns how long a learner must have been healthy before it becomes a voter. Waiting is the greater risk while the cluster lacks its
+    /// vote, so a server that returns only waits for as long as its demotion took.
     fn stabilization_time(&self, learner: &'i Server) -> Duration {
         let incomplete = self.inputs.voters().count() < self.inputs.configured_voters.max(FAULT_TOLERANT_VOTERS_MIN);
-        if incomplete || self.inputs.voters_with_same_name(learner).next().is_some() {
-            return Duration::ZERO;
+        if learner.missed {
+            DEMOTION_DELAY.min(self.policy.server_stabilization)
+        } else if incomplete || self.inputs.voters_with_same_name(learner).next().is_some() {
+            Duration::ZERO
+        } else {
+            self.policy.server_stabilization
         }
-        self.policy.server_stabilization
     }
 
     /// Removes a learner whose name a newer node has taken. If the names differ in case, only adds a note.
@@ -298,9 +318,10 @@ impl<'i> Planner<'i> {
         !server.leader && !server.healthy && self.age(server.heard_at) >= after
     }
 
-    /// Returns the voters that have been silent for this long, the longest silence first.
-    fn silent_voters(&self, after: Duration) -> Vec<&'i Server> {
-        let mut dead: Vec<&Server> = self.inputs.voters().filter(|voter| self.is_silent_for(voter, after)).collect();
+    /// Returns the voters that have been silent for long enough to lose their votes, the longest silence first.
+    fn silent_voters(&self) -> Vec<&'i Server> {
+        let mut dead: Vec<&Server> =
+            self.inputs.voters().filter(|voter| self.is_silent_for(voter, DEMOTION_DELAY)).collect();
         dead.sort_by_key(|voter| (voter.heard_at, voter.id));
         dead
     }
@@ -314,8 +335,8 @@ impl<'i> Planner<'i> {
     /// Takes the vote of a silent voter.
     fn demote_silent_voter(&mut self) -> Option<Step> {
         let voters = self.inputs.voters().count();
-        let fewest = voters_min(self.policy, self.inputs);
-        for dead in self.silent_voters(self.policy.dead_server_after) {
+        let fewest = voters_min(self.policy, self.inputs.configured_voters, voters);
+        for dead in self.silent_voters() {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {
                 self.add_note(format!(
@@ -332,10 +353,24 @@ impl<'i> Planner<'i> {
                     "{dead} has been without contact for {silent_s} s; if it returns, it joins under another id"
                 ));
             } else if self.can_commit_without(dead) {
-                return Some(Step::Demote { id: dead.id });
+                return Some(Step::Demote { id: dead.id, why: Absence::Silent });
             }
         }
         None
+    }
+
+    /// Takes the vote of a voter that shuts down. A leader that shuts down does so for all others first, and then hands over.
+    fn demote_stopping_voter(&mut self) -> Option<Step> {
+        let inputs = self.inputs;
+        let voters = inputs.voters().count();
+        if !self.policy.cleanup_dead_servers || voters <= voters_min(self.policy, inputs.configured_voters, voters) {
+            return None;
+        }
+        let stopping = inputs.voters().filter(|voter| voter.stopping).min_by_key(|voter| (voter.leader, voter.id))?;
+        if !self.can_commit_without(stopping) {
+            return None;
+        }
+        if stopping.leader { self.hand_over() } else { Some(Step::Demote { id: stopping.id, why: Absence::Stopping }) }
     }
 
     /// Removes a member that stays away.

@@ -1,6 +1,6 @@
 //! The configuration of autopilot, which operators set. It is a record of the replicated state, so it is the same on every node.
 //!
-//! Its fields are those of Consul's autopilot configuration, and one of our own.
+//! Its fields are those of Consul's autopilot configuration.
 
 use super::Membership;
 use super::learners::RecordWriteError;
@@ -11,6 +11,8 @@ use std::time::Duration;
 /// The key of the record.
 const RECORD_KEY: &str = "autopilot";
 const RECORD_VERSION: u8 = 1;
+/// The record has a place for the silence after which 1.1.0 takes a vote. This is its default, which applies after a rollback.
+const FORMER_DEAD_SERVER_THRESHOLD_MS: u64 = 45_000;
 
 /// The configuration of autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +28,6 @@ pub struct AutopilotConfig {
     pub min_quorum: u64,
     /// The time for which a new server must be healthy before it votes.
     pub server_stabilization: Duration,
-    /// Our own field: a server that was silent for this long is dead. It loses its vote until it returns.
-    pub dead_server_after: Duration,
     /// A field of Consul's enterprise edition. It is stored and returned without effect, as in Consul itself.
     pub redundancy_zone_tag: String,
     /// Without effect, like `redundancy_zone_tag`.
@@ -54,8 +54,6 @@ impl Default for AutopilotConfig {
             max_trailing_logs: 250,
             min_quorum: 0,
             server_stabilization: Duration::from_secs(10),
-            // A host that restarts is usually back by then. A dead one loses its vote within a minute, even if an election comes first.
-            dead_server_after: Duration::from_secs(45),
             redundancy_zone_tag: String::new(),
             disable_upgrade_migration: false,
             upgrade_version_tag: String::new(),
@@ -74,7 +72,7 @@ impl AutopilotConfig {
         out.u64(self.max_trailing_logs);
         out.u64(self.min_quorum);
         out.u64(millis(self.server_stabilization));
-        out.u64(millis(self.dead_server_after));
+        out.u64(FORMER_DEAD_SERVER_THRESHOLD_MS);
         out.str(&self.redundancy_zone_tag);
         out.bool(self.disable_upgrade_migration);
         out.str(&self.upgrade_version_tag);
@@ -87,17 +85,18 @@ impl StoredAutopilotConfig {
         let mut from = Reader::new(record);
         from.expect_version("autopilot configuration version", RECORD_VERSION)?;
         let created = from.u64("create index")?;
-        let config = AutopilotConfig {
+        let mut config = AutopilotConfig {
             cleanup_dead_servers: from.bool("clean up dead servers")?,
             last_contact_threshold: Duration::from_millis(from.u64("last contact threshold")?),
             max_trailing_logs: from.u64("max trailing logs")?,
             min_quorum: from.u64("min quorum")?,
             server_stabilization: Duration::from_millis(from.u64("server stabilization")?),
-            dead_server_after: Duration::from_millis(from.u64("dead server after")?),
-            redundancy_zone_tag: from.str("redundancy zone tag")?.to_owned(),
-            disable_upgrade_migration: from.bool("disable upgrade migration")?,
-            upgrade_version_tag: from.str("upgrade version tag")?.to_owned(),
+            ..AutopilotConfig::default()
         };
+        from.u64("dead server threshold")?;
+        from.str("redundancy zone tag")?.clone_into(&mut config.redundancy_zone_tag);
+        config.disable_upgrade_migration = from.bool("disable upgrade migration")?;
+        from.str("upgrade version tag")?.clone_into(&mut config.upgrade_version_tag);
         from.expect_end("autopilot configuration")?;
         let create_index = if created == 0 { modify_index } else { created };
         Ok(StoredAutopilotConfig { config, create_index, modify_index })
@@ -135,14 +134,13 @@ mod tests {
     use konsul_api::text::hex;
 
     /// The bytes that this version writes. Every later version must be able to read them.
-    const GOLDEN_HEX: &str = "01070105fa0103c0030a027a6100027631";
+    const GOLDEN_HEX: &str = "01070105fa0103c003c8df02027a6100027631";
 
     fn sample_config() -> AutopilotConfig {
         AutopilotConfig {
             last_contact_threshold: Duration::from_millis(5),
             min_quorum: 3,
             server_stabilization: Duration::from_millis(448),
-            dead_server_after: Duration::from_millis(10),
             redundancy_zone_tag: "za".into(),
             upgrade_version_tag: "v1".into(),
             ..AutopilotConfig::default()
@@ -155,6 +153,12 @@ mod tests {
         assert_eq!(hex(&record), GOLDEN_HEX);
         let stored = StoredAutopilotConfig { config: sample_config(), create_index: 7, modify_index: 9 };
         assert_eq!(StoredAutopilotConfig::decode(&record, 9), Ok(stored));
+    }
+
+    #[test]
+    fn a_record_with_a_dead_server_threshold_of_its_own_is_read() {
+        let record = b"\x01\x07\x01\x05\xfa\x01\x03\xc0\x03\x0a\x02za\x00\x02v1";
+        assert_eq!(StoredAutopilotConfig::decode(record, 9).unwrap().config, sample_config());
     }
 
     #[test]

@@ -57,8 +57,6 @@ const WRITE_TRIES_MAX: usize = 8;
 /// How often, and at which interval, a new leader is asked for its first report.
 const REPORT_POLLS_MAX: usize = 10;
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A server that is silent for a shorter time is never called dead, even if the configuration says so, because an election takes a second.
-const DEAD_THRESHOLD_MIN: Duration = Duration::from_secs(2);
 
 async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
@@ -68,15 +66,12 @@ async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -
 
 fn to_api(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
     let StoredAutopilotConfig { config: policy, create_index, modify_index } = stored;
-    let usual = AutopilotConfig::default().dead_server_after;
-    let dead_after = policy.dead_server_after;
     AutopilotConfiguration {
         cleanup_dead_servers: policy.cleanup_dead_servers,
         last_contact_threshold: duration::format_like_go(policy.last_contact_threshold),
         max_trailing_logs: policy.max_trailing_logs,
         min_quorum: policy.min_quorum,
         server_stabilization_time: duration::format_like_go(policy.server_stabilization),
-        dead_server_threshold: (dead_after != usual).then(|| duration::format_like_go(dead_after)),
         redundancy_zone_tag: policy.redundancy_zone_tag.clone(),
         disable_upgrade_migration: policy.disable_upgrade_migration,
         upgrade_version_tag: policy.upgrade_version_tag.clone(),
@@ -113,7 +108,7 @@ async fn store_config(
 ) -> Result<bool, ApiError> {
     for _ in 0..WRITE_TRIES_MAX {
         // Read through the leader, because the state of this node may be older than the one that the client compares with.
-        let permit = consensus.permit(Consistency::Leader).await?;
+        let permit = consensus.permit(Consistency::Strong).await?;
         let before = consensus.membership().autopilot_config_in(&consensus.view(&permit)?)?;
         if cas.is_some_and(|cas| cas != before.modify_index) {
             return Ok(false);
@@ -164,13 +159,6 @@ impl Object<'_> for AutopilotConfig {
             parse_whole_millis,
             about,
         );
-        let about = "A server that was silent for this long is dead, until it returns. At least 2s.";
-        list.field_with_reader::<Nanos, _>(
-            "DeadServerThreshold",
-            &mut self.dead_server_after,
-            parse_whole_millis,
-            about,
-        );
         list.field("RedundancyZoneTag", &mut self.redundancy_zone_tag, "Stored without effect.");
         list.field("DisableUpgradeMigration", &mut self.disable_upgrade_migration, "Stored without effect.");
         list.field("UpgradeVersionTag", &mut self.upgrade_version_tag, "Stored without effect.");
@@ -180,14 +168,7 @@ impl Object<'_> for AutopilotConfig {
 }
 
 fn parse_config(text: &[u8]) -> Result<AutopilotConfig, String> {
-    let policy: AutopilotConfig = object::parse_body(text).map_err(|wrong| wrong.to_string())?;
-    if policy.dead_server_after < DEAD_THRESHOLD_MIN {
-        return Err(
-            "DeadServerThreshold has to be at least 2s, because servers are without a leader during an election"
-                .to_owned(),
-        );
-    }
-    Ok(policy)
+    object::parse_body(text).map_err(|wrong| wrong.to_string())
 }
 
 /// Reads a duration, and truncates it to whole milliseconds.
@@ -206,7 +187,7 @@ fn parse_whole_millis(value: Value<'_>, place: FieldContext) -> Result<Duration,
 /// Returns the last report of the leader's autopilot. Without a leader, fails like every other read that needs one.
 async fn fetch_leader_report(context: &MemberContext) -> Result<(Status, Option<Report>), ApiError> {
     let consensus = &context.cluster.consensus;
-    consensus.permit(Consistency::Leader).await?;
+    consensus.permit(Consistency::Strong).await?;
     let mut report = consensus.membership().fetch_autopilot_report().await;
     // A new leader has its first report within a second.
     for _ in 0..REPORT_POLLS_MAX {
@@ -328,7 +309,7 @@ mod tests {
     fn missing_fields_get_defaults_and_field_names_are_case_insensitive() {
         assert_eq!(parse_config(b"{}"), Ok(AutopilotConfig::default()));
         let text = br#"{"cleanupdeadservers":false,"LASTCONTACTTHRESHOLD":"500ms","MaxTrailingLogs":100,
-            "ServerStabilizationTime":5000000000,"MinQuorum":3,"DeadServerThreshold":"1m","CreateIndex":7,"ModifyIndex":9,
+            "ServerStabilizationTime":5000000000,"MinQuorum":3,"CreateIndex":7,"ModifyIndex":9,
             "RedundancyZoneTag":"z","DisableUpgradeMigration":true,"UpgradeVersionTag":"v"}"#;
         let policy = AutopilotConfig {
             cleanup_dead_servers: false,
@@ -336,7 +317,6 @@ mod tests {
             max_trailing_logs: 100,
             min_quorum: 3,
             server_stabilization: Duration::from_secs(5),
-            dead_server_after: Duration::from_secs(60),
             redundancy_zone_tag: "z".to_owned(),
             disable_upgrade_migration: true,
             upgrade_version_tag: "v".to_owned(),
@@ -363,7 +343,7 @@ mod tests {
             ("{\"LastContactThreshold\":\"soon\"}", "is not a duration"),
             ("{\"LastContactThreshold\":\"-1s\"}", "is not a duration"),
             ("{\"LastContactThreshold\":[]}", "json: cannot unmarshal array into Go struct field"),
-            ("{\"DeadServerThreshold\":\"1s\"}", "at least 2s"),
+            ("{\"DeadServerThreshold\":\"1s\"}", "unknown field"),
         ];
         for (text, why) in table {
             let error = parse_config(text.as_bytes()).unwrap_err();
@@ -372,9 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_match_consul_and_have_no_extra_fields() {
+    fn the_defaults_match_consul() {
         let shown = to_api(&StoredAutopilotConfig::default());
         assert_eq!(shown, AutopilotConfiguration::default());
-        assert!(!serde_json::to_string(&shown).unwrap().contains("DeadServerThreshold"));
     }
 }

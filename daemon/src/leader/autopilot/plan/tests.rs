@@ -45,7 +45,7 @@ impl fmt::Display for Plan {
             Some(Step::Promote { id, demotes: Some(silent), .. }) => writeln!(f, "promote {id}, demote {silent}")?,
             Some(Step::Promote { id, replaces, .. }) if replaces.is_empty() => writeln!(f, "promote {id}")?,
             Some(Step::Promote { id, replaces, .. }) => writeln!(f, "promote {id} in place of {replaces:?}")?,
-            Some(Step::Demote { id }) => writeln!(f, "demote {id}")?,
+            Some(Step::Demote { id, .. }) => writeln!(f, "demote {id}")?,
             Some(Step::Remove { id, why }) => writeln!(f, "remove {id}: {}", why.as_str())?,
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))
@@ -84,10 +84,23 @@ fn servers() -> impl Strategy<Value = Vec<Server>> {
     let server = (names, prop::bool::weighted(0.7), flags, 0u64..100_000, 0u64..100_000);
     prop::collection::vec(server, 1..8).prop_map(|servers| {
         let made = servers.into_iter().zip(1..).map(|((name, voter, flags, stable_since, heard_at), id)| {
-            let [stays_learner, retired, ill, _] = flags;
+            let [stays_learner, retired, ill, stopping] = flags;
             let (name, leader) = (name.to_owned(), id == 1);
             let (voter, healthy) = (voter || leader, !ill || leader);
-            Server { id, name, voter, leader, stays_learner, retired, replaced: false, healthy, stable_since, heard_at }
+            Server {
+                id,
+                name,
+                voter,
+                leader,
+                stays_learner,
+                retired,
+                replaced: false,
+                missed: false,
+                stopping,
+                healthy,
+                stable_since,
+                heard_at,
+            }
         });
         made.collect()
     })
@@ -106,14 +119,15 @@ proptest! {
             Some(Step::Promote { id, replaces, demotes }) => {
                 let promoted = inputs.servers.iter().find(|server| server.id == id).unwrap();
                 prop_assert!(promoted.healthy && !promoted.voter && !promoted.stays_learner && !promoted.retired);
+                prop_assert!(!promoted.stopping);
                 let gone: BTreeSet<u64> = replaces.into_iter().chain(demotes).collect();
                 prop_assert!(gone.is_subset(&before) && !gone.contains(&1));
                 before.difference(&gone).copied().chain([id]).collect()
             }
-            Some(Step::Demote { id }) => {
+            Some(Step::Demote { id, .. }) => {
                 let left: BTreeSet<u64> = before.iter().copied().filter(|voter| *voter != id).collect();
                 prop_assert!(id != 1 && left.len() + 1 == before.len(), "the leader keeps its vote");
-                prop_assert!(left.len() >= voters_min(&policy, &inputs), "{} voters left", left.len());
+                prop_assert!(left.len() >= voters_min(&policy, configured_voters, before.len()), "{} voters left", left.len());
                 prop_assert!(left.iter().filter(|id| healthy(id)).count() >= majority(left.len()));
                 left
             }
@@ -150,7 +164,7 @@ proptest! {
                         server.voter = (server.voter || server.id == id) && Some(server.id) != demotes;
                     }
                 }
-                Some(Step::Demote { id }) => {
+                Some(Step::Demote { id, .. }) => {
                     inputs.servers.iter_mut().filter(|server| server.id == id).for_each(|server| server.voter = false);
                 }
                 Some(Step::Remove { id, .. }) => inputs.servers.retain(|server| server.id != id),
