@@ -8,9 +8,9 @@ use serde::Serialize;
 pub(crate) enum ReadConsistency {
     /// The node's local state
     Stale,
-    /// The leader's lease: the default of the API
+    /// The leader's lease
     Leader,
-    /// Confirmed by a quorum
+    /// Confirmed by a quorum: the default of the API
     Strong,
 }
 
@@ -18,7 +18,7 @@ impl ReadConsistency {
     pub(crate) fn query_string(self) -> &'static str {
         match self {
             Self::Stale => "?stale",
-            Self::Leader => "",
+            Self::Leader => "?leader",
             Self::Strong => "?consistent",
         }
     }

@@ -87,7 +87,7 @@ impl Worker {
                 }
             }
             Op::Cas => {
-                let index = match self.get(link, key, ReadConsistency::Leader).await {
+                let index = match self.get(link, key, ReadConsistency::Strong).await {
                     Ok(index) => index,
                     Err(OperationFailure::NotFound) => 0,
                     Err(e) => return Err(e),

@@ -41,7 +41,7 @@ impl EphemeralKeys {
 
 /// Returns the sessions that hold keys in the cluster now.
 pub(super) async fn read_lock_holders(consensus: &Consensus) -> Result<Vec<[u8; 16]>, ReadError> {
-    let permit = consensus.permit(Consistency::Leader).await?;
+    let permit = consensus.permit(Consistency::Strong).await?;
     let reader = consensus.clone();
     // There may be many sessions, and the threads of consensus must not wait for them.
     let reading = tokio::task::spawn_blocking(move || {

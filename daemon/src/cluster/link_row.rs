@@ -35,7 +35,7 @@ pub async fn change(
     edit: impl Fn(&mut Link) -> Result<(), String>,
 ) -> Result<(), LinkChangeError> {
     for _ in 0..ATTEMPTS_MAX {
-        let permit = consensus.permit(Consistency::Leader).await?;
+        let permit = consensus.permit(Consistency::Strong).await?;
         let row = consensus.view(&permit)?.link(datacenter)?;
         let index = row.as_ref().map_or(0, |row| row.modify_index.get());
         let before = match row {

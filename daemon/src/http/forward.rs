@@ -87,7 +87,7 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
         return Box::pin(via.relay.send(request, BUFFERED_BYTES_MAX, None)).await.map_err(failed);
     };
     let answered = match read.wait_mode {
-        WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(via, &read).await,
+        WaitMode::Blocking => blocking_query(via, &read).await,
         WaitMode::NonBlocking => read_at_once(via, route, &read, reach).await,
     };
     match answered {
@@ -172,9 +172,7 @@ pub(crate) fn no_leader_error(waited: Duration) -> ApiError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WaitMode {
     NonBlocking,
-    BlockingUncoalesced,
-    /// Equal reads can share the response.
-    BlockingCoalesced,
+    Blocking,
 }
 
 /// A read that waits, or whose response is cached.
@@ -201,13 +199,7 @@ impl<'r> BlockingOrCachedRead<'r> {
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
         let consistency = effective_consistency(via, request, options, Duration::ZERO);
-        let wait_mode = if options.seen_index.is_none() {
-            WaitMode::NonBlocking
-        } else if consistency == Consistency::Strong {
-            WaitMode::BlockingUncoalesced
-        } else {
-            WaitMode::BlockingCoalesced
-        };
+        let wait_mode = if options.seen_index.is_some() { WaitMode::Blocking } else { WaitMode::NonBlocking };
         let accepts_stale = consistency == Consistency::Stale;
         if wait_mode == WaitMode::NonBlocking && !accepts_stale {
             return None;
@@ -321,13 +313,7 @@ async fn send_coalesced_read(
 async fn blocking_query(via: Forwarding<'_>, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, RelayError> {
     let _counted = WaiterGaugeGuard::register(&via.host.metrics.http.blocking_queries);
     let answered = async {
-        let response = if read.wait_mode == WaitMode::BlockingCoalesced {
-            coalesced_query(via, read).await
-        } else {
-            let watching = Box::pin(via.relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key));
-            via.relay.shared.stop.run_until_cancelled(watching).await
-        };
-        match response {
+        match coalesced_query(via, read).await {
             Some(response) => response,
             // This host stops, or the shared response was too long.
             None => via.relay.read_without_blocking(&read.forwarded, read.cache_key).await,

@@ -161,7 +161,7 @@ impl MemberContext {
         {
             return Ok(guard);
         }
-        let view = self.view(Consistency::Leader).await?;
+        let view = self.view(Consistency::Strong).await?;
         Ok(self.cluster.acl.guard_for(&request.caller, &view)?)
     }
 
@@ -175,7 +175,7 @@ impl MemberContext {
         if matches!(request.client, Client::AdminSocket(_)) {
             return self.fresh_acl_guard(request).await;
         }
-        match self.cluster.consensus.permit(Consistency::Leader).await {
+        match self.cluster.consensus.permit(Consistency::Strong).await {
             Ok(permit) => Ok(self.cluster.acl.guard_for(&request.caller, &self.cluster.consensus.view(&permit)?)?),
             Err(error) => {
                 // If access control is off here, the client is admitted, so that requests that only concern this node still work. This is
@@ -289,7 +289,7 @@ impl MemberContext {
         if exists_in(&self.cluster.consensus.state().view()?)? {
             return Ok(true);
         }
-        let view = self.view(Consistency::Leader).await?;
+        let view = self.view(Consistency::Strong).await?;
         // An unknown token is refused even if the request has no effect.
         self.cluster.acl.guard_for(&request.caller, &view)?;
         Ok(exists_in(&view)?)
@@ -461,7 +461,7 @@ impl ClientProposer {
         for _ in 0..AUTHORIZE_ATTEMPTS_MAX {
             if authorization.is_err() {
                 // A refusal is checked again in the newest state: this node may not know yet which permissions the client was granted.
-                let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
+                let permit = self.consensus.permit(Consistency::Strong).await.map_err(ApiError::from)?;
                 authorization =
                     self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, acl_change, &allows);
             }

@@ -115,7 +115,7 @@ impl TenantStore {
 /// Reads that see every acknowledged change.
 impl TenantStore {
     pub(super) async fn consistent_view(&self) -> Result<View, IssuerError> {
-        let permit = self.consensus.permit(Consistency::Leader).await?;
+        let permit = self.consensus.permit(Consistency::Strong).await?;
         Ok(self.consensus.view(&permit)?)
     }
 

@@ -63,7 +63,7 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
     let Purpose::Link { ca_pin } = new.token.purpose() else {
         return Err(LinkChangeError::Refused(BadToken::NotForLink.to_string()).into());
     };
-    let permit = consensus.permit(Consistency::Leader).await.map_err(LinkChangeError::from)?;
+    let permit = consensus.permit(Consistency::Strong).await.map_err(LinkChangeError::from)?;
     let known = consensus.view(&permit).map_err(LinkChangeError::from)?.links().map_err(LinkChangeError::from)?;
     let known: Vec<Link> = known.into_iter().map(|row| row.value).collect();
     if let Some(datacenter) = datacenter_linked_by_token(&known, &new).map_err(LinkChangeError::Refused)? {

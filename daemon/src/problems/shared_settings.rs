@@ -1,12 +1,11 @@
-//! The settings of `konsul.toml` that should be equal on all voters. Each member records its own, as it does for those of backups. Earlier
-//! versions ignore this record and report nothing, so their settings are unknown.
+//! The settings of `konsul.toml` that should be equal on all voters. Each member records its own, as it does for those of backups.
 
 use crate::backup::{ReportError, decode_or_default, update_record};
 use crate::raft::Consensus;
 use crate::telemetry::chain;
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
-use konsul_state::{StateError, View, encode_versioned, fields};
+use konsul_state::{StateError, VERSION_OF_SAFE_DEFAULTS, View, encode_versioned, fields};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -55,7 +54,11 @@ pub(crate) async fn record_shared_settings(consensus: Consensus, in_force: watch
 }
 
 /// Writes nothing to the log if the settings are known.
-async fn record(consensus: &Consensus, settings: Vec<SharedSetting>) -> Result<(), ReportError> {
+async fn record(consensus: &Consensus, mut settings: Vec<SharedSetting>) -> Result<(), ReportError> {
+    // 1.1.0 has another default, so a difference during the upgrade is no mistake.
+    if consensus.require_cluster_version(VERSION_OF_SAFE_DEFAULTS).is_err() {
+        settings.retain(|setting| setting.key != "http.default_consistency");
+    }
     let own = MemberSettings { node_id: consensus.identity().node_id, settings };
     update_record(consensus, RECORD_KEY, |stored| record_with(&own, stored, consensus)).await
 }

@@ -220,7 +220,7 @@ async fn update_wait(
     next: impl FnOnce(&View, Option<RebootWait>) -> Result<Option<RebootWait>, StateError>,
 ) -> Result<bool, RestartLockError> {
     let key = format!("{WAIT_KEY_PREFIX}{}", host.to_ascii_lowercase());
-    let permit = consensus.permit(Consistency::Leader).await?;
+    let permit = consensus.permit(Consistency::Strong).await?;
     let (value, index) = {
         let view = consensus.view(&permit)?;
         let record = view.cluster_record(key.as_bytes())?;

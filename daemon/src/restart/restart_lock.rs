@@ -155,7 +155,7 @@ pub(super) async fn update<T>(
 ) -> Result<T, RestartLockError> {
     for _ in 0..ATTEMPTS_MAX {
         // Read with the leader's confirmation, because the state of this node may be out of date.
-        let permit = consensus.permit(Consistency::Leader).await?;
+        let permit = consensus.permit(Consistency::Strong).await?;
         // The view ends before the proposal.
         let (value, index, result) = {
             let view = consensus.view(&permit)?;

@@ -55,6 +55,28 @@ fn a_leader_stopped_for_ten_seconds_is_replaced_and_returns_as_a_follower() {
     cluster.assert_digests_equal();
 }
 
+/// The lease of a leader outlasts the pause of its followers by more than a second, so only a read that asks them notices it.
+#[test]
+fn by_default_a_leader_answers_no_read_and_renews_no_session_without_asking_a_majority() {
+    let cluster = Cluster::start(3);
+    let leader = &cluster.nodes[cluster.leader()];
+    assert!(leader.client().put("a", "", b"1").unwrap().is_true());
+    let created: serde_json::Value =
+        leader.client().request("PUT", "/v1/session/create", br#"{"TTL":"60s"}"#).unwrap().json();
+    let renewal = format!("/v1/session/renew/{}", created["ID"].as_str().unwrap());
+    cluster.followers().into_iter().for_each(|at| cluster.nodes[at].pause());
+    let requests =
+        [("GET", "/v1/kv/a"), ("GET", "/v1/kv/a?index=1"), ("GET", "/v1/health/state/any"), ("PUT", &renewal)];
+    std::thread::scope(|scope| {
+        for (method, path) in requests {
+            scope.spawn(move || {
+                let reply = leader.client().request(method, path, b"");
+                assert!(!reply.is_ok_and(|reply| reply.status == 200), "{method} {path} was answered");
+            });
+        }
+    });
+}
+
 /// The state that the clients of a rolling restart share.
 pub(crate) struct Shared {
     pub(crate) stop: AtomicBool,

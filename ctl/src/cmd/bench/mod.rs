@@ -72,7 +72,7 @@ pub(crate) struct ServiceLoadArgs {
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     instances: u64,
     /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = ReadConsistency::Leader)]
+    #[arg(long, value_enum, default_value_t = ReadConsistency::Strong)]
     mode: ReadConsistency,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct ReadLoadArgs {
     #[command(flatten)]
     load: KvLoadArgs,
     /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = ReadConsistency::Leader)]
+    #[arg(long, value_enum, default_value_t = ReadConsistency::Strong)]
     mode: ReadConsistency,
 }
 

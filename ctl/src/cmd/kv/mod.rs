@@ -73,10 +73,10 @@ pub(crate) struct ConsistencyArgs {
     /// Read this node's local state, which may be stale but works without a leader
     #[arg(long, conflicts_with_all = ["consistent", "leader"])]
     stale: bool,
-    /// Have a quorum confirm the leader before the read
+    /// Have a quorum confirm the leader before the read [default]
     #[arg(long, conflicts_with = "leader")]
     consistent: bool,
-    /// Trust the leader's lease [default]
+    /// Trust the leader's clock instead, which saves a round trip
     #[arg(long)]
     leader: bool,
 }

@@ -1,7 +1,8 @@
 //! Renews sessions: the leader restarts their time, without an entry in the log.
 //!
-//! Only a leader with a valid lease answers. Another leader is elected after the lease at the earliest, and gives every session its full
-//! time again. So a renewed session lasts at least as long as its client was promised.
+//! A caller first reads the session with strong consistency, which proves that no other leader had been elected when the client asked. A
+//! later leader gives every session its full time again. So a renewed session lasts at least as long as its client was promised, even if the
+//! clock of this leader was stopped.
 
 use super::forward::{call_leader, retry_until_answered};
 use super::messages::{RemainingTtls, Request, SessionRenewed};

@@ -308,7 +308,7 @@ impl Enroller {
     ) -> Result<JoinToken, GrantFailure> {
         let consensus = &self.deps.consensus;
         // This node first applies what earlier leaders wrote, so that no existing token is reported as unknown.
-        let permit = consensus.permit(Consistency::Leader).await.map_err(temporary_failure)?;
+        let permit = consensus.permit(Consistency::Strong).await.map_err(temporary_failure)?;
         let view = consensus.view(&permit).map_err(temporary_failure)?;
         let token = view.join_token(&request.token_id).map_err(temporary_failure)?;
         let Some(token) = token else {

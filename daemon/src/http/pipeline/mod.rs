@@ -39,7 +39,7 @@ use crate::http::routes::agent_host;
 use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::http::workers::Workers;
-use crate::raft::LeaderContact;
+use crate::raft::{Consistency, LeaderContact};
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
 use bytes::Bytes;
@@ -405,8 +405,9 @@ fn add_consistency_headers(context: &MemberContext, request: &ApiRequest<'_>, re
         return headers::add_query_meta(headers, Index::ZERO, LeaderContact::default());
     }
     if headers.contains_key(name::INDEX) {
-        let consistency =
-            request.options.consistency(context.host.config.default_consistency, || context.leader_contact());
+        // Consul's clients know the default mode as `leader`, whose guarantee a strong read includes.
+        let default = context.host.config.default_consistency.min(Consistency::Leader);
+        let consistency = request.options.consistency(default, || context.leader_contact());
         headers.insert(name::EFFECTIVE_CONSISTENCY, headers::consistency_value(consistency));
         if request.query.has("cached") {
             headers.insert(name::CACHE_STATUS, value::CACHE_MISS);

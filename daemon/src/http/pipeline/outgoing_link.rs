@@ -93,7 +93,7 @@ pub(super) async fn handle(
     // The token is checked in a state that is as current as for the same request to this datacenter. Nothing else needs a leader here.
     let accepts_stale = is_read && linked.accepts_stale(options);
     let checks_token = needs_token(&context.cluster.consensus.state().view()?, &request.caller)?;
-    let consistency = if checks_token && !accepts_stale { Consistency::Leader } else { Consistency::Stale };
+    let consistency = if checks_token && !accepts_stale { Consistency::Strong } else { Consistency::Stale };
     context.cluster.consensus.permit(consistency).await?;
     linked.check_named_object()?;
     if is_read {

@@ -95,7 +95,7 @@ impl HostChangeBackend for MemberContext {
 
     fn reaches_leader(&self) -> BoxFuture<'_, bool> {
         // The permit also brings the state up to date, by which the changes are authorized and their rows are found.
-        Box::pin(async move { self.leader_contact().is_leader_known && self.view(Consistency::Leader).await.is_ok() })
+        Box::pin(async move { self.leader_contact().is_leader_known && self.view(Consistency::Strong).await.is_ok() })
     }
 
     fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {

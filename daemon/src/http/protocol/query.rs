@@ -225,7 +225,7 @@ impl ReadOptions {
                 if contact().is_fresh_within(max) {
                     Consistency::Stale
                 } else {
-                    Consistency::Leader
+                    Consistency::Strong
                 }
             }
         }
@@ -407,7 +407,7 @@ mod tests {
             ("consistency=leader", 0, Consistency::Leader),
             ("consistency=stale", 0, Consistency::Stale),
             ("max_stale=1s", 999, Consistency::Stale),
-            ("max_stale=1s", 1001, Consistency::Leader),
+            ("max_stale=1s", 1001, Consistency::Strong),
         ];
         for (raw, ms, expected) in table {
             let found = options(raw).unwrap().consistency(Consistency::Strong, || heard(ms));

@@ -106,7 +106,7 @@ fn id(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Uuid, ApiErro
 
 /// Returns a record and its index, including every acknowledged change.
 async fn read_record(context: &MemberContext, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
-    let view = context.view(Consistency::Leader).await?;
+    let view = context.view(Consistency::Strong).await?;
     Ok(match view.cluster_record(key)? {
         Some((value, index)) => (value.to_vec(), index),
         None => (b"null".to_vec(), Index::ZERO),
@@ -161,7 +161,7 @@ async fn store_report(context: &MemberContext, request: &ApiRequest<'_>, body: U
 
 async fn list_reports(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     require_server_admin(context, request)?;
-    let view = context.view(Consistency::Leader).await?;
+    let view = context.view(Consistency::Strong).await?;
     let mut reports = Map::new();
     for record in view.cluster_records_under(REPORT_KEY_PREFIX.as_bytes())? {
         let (key, report, _) = record?;

@@ -63,7 +63,7 @@ fn audit(context: &MemberContext, request: &ApiRequest<'_>, kind: &'static str, 
 /// that `cluster can-restart` still gets a response. Taking the lock checks everything again.
 async fn assess(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let has_leader = context.leader_contact().is_leader_known;
-    let view = context.view(if has_leader { Consistency::Leader } else { Consistency::Stale }).await?;
+    let view = context.view(if has_leader { Consistency::Strong } else { Consistency::Stale }).await?;
     let host = request.node_name.to_owned();
     let is_complete = request.query.has(IS_COMPLETE.name);
     let is_automatic = request.query.has(IS_AUTOMATIC.name);
@@ -99,7 +99,7 @@ async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     if request.client.agent().is_some() && !host.eq_ignore_ascii_case(request.node_name) {
         return Err(context.admin_only_error(request, "cancel the reboot of another host", ""));
     }
-    if host.is_empty() || host.len() > NAME_BYTES_MAX || context.view(Consistency::Leader).await?.node(&host)?.is_none()
+    if host.is_empty() || host.len() > NAME_BYTES_MAX || context.view(Consistency::Strong).await?.node(&host)?.is_none()
     {
         return Err(ApiError::not_found(format!("the cluster has no host {host:?}; `konsulctl nodes` lists them")));
     }

@@ -168,7 +168,7 @@ fn move_to_current_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> 
 async fn find_owner(context: &MemberContext, claim: Claim<'_>) -> Result<Option<KeyOwner>, ReadError> {
     let consensus = &context.cluster.consensus;
     // This node may not know yet that the host has joined.
-    for consistency in [Consistency::Stale, Consistency::Leader] {
+    for consistency in [Consistency::Stale, Consistency::Strong] {
         let permit = consensus.permit(consistency).await?;
         let owner = owner_in_view(&consensus.view(&permit)?, claim);
         if let Some(owner) = owner.map_err(|source| ReadError::StateUnreadable { source })? {

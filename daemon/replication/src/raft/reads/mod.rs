@@ -300,7 +300,7 @@ impl ReadGate {
         if !self.replica.claims_leadership() {
             return None;
         }
-        let permit = self.permit(Consistency::Leader).await.ok()?;
+        let permit = self.permit(Consistency::Strong).await.ok()?;
         self.view(&permit).ok()?.revocation_index().ok()
     }
 

@@ -24,7 +24,7 @@ async fn requested_mode(context: &MemberContext, request: &ApiRequest<'_>) -> Re
         Some(b"on") => AclMode::On,
         Some(_) => return Err(ApiError::bad_request("the mode that begins with the first token is `watch` or `on`")),
     };
-    let is_off = context.view(Consistency::Leader).await?.acl_mode()? == AclMode::Off;
+    let is_off = context.view(Consistency::Strong).await?.acl_mode()? == AclMode::Off;
     let current_mode = if is_off { Mode::Off } else { Mode::On };
     authorize_mode_change(context, request, current_mode).await?;
     Ok(Some(mode))
@@ -78,7 +78,7 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
     let committed = match committed {
         // Another client was faster, so this one gets the same refusal.
         Ok(lost) if !lost.outcome => {
-            context.view(Consistency::Leader).await.and_then(|view| refuse_if_bootstrapped(&view)).map(|()| lost)
+            context.view(Consistency::Strong).await.and_then(|view| refuse_if_bootstrapped(&view)).map(|()| lost)
         }
         committed => committed,
     };

@@ -52,7 +52,7 @@ impl Object<'_> for PermissionCheck {
 
 /// Returns the newest state, or without a leader the state of this node. Operators look around during an outage, too.
 async fn consistent_or_local_view(context: &MemberContext) -> Result<View, ApiError> {
-    let consistency = if context.leader_contact().is_leader_known { Consistency::Leader } else { Consistency::Stale };
+    let consistency = if context.leader_contact().is_leader_known { Consistency::Strong } else { Consistency::Stale };
     context.view(consistency).await
 }
 

@@ -15,7 +15,7 @@ use konsul_state::{
 /// Refuses to remove a host of the cluster from the catalog. The leader would register it again at once, but without the services and checks
 /// that programs have registered on that host.
 pub(crate) async fn refuse_host_removal(context: &MemberContext, node: &str) -> Result<(), ApiError> {
-    if find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
+    if find_cluster_host(context, &context.view(Consistency::Strong).await?, node)?.is_none() {
         return Ok(());
     }
     Err(ApiError::conflict(format!(
@@ -34,7 +34,7 @@ pub(crate) async fn refuse_serf_check_change(
     if !check_id.eq_ignore_ascii_case(SERF_HEALTH) {
         return Ok(());
     }
-    if find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
+    if find_cluster_host(context, &context.view(Consistency::Strong).await?, node)?.is_none() {
         return Ok(());
     }
     Err(ApiError::conflict(format!(
@@ -75,7 +75,7 @@ pub(crate) async fn refused_removals(context: &MemberContext, ops: &[TxnOp<'_>])
     let removals: Vec<_> = (0..).zip(ops).filter_map(|(op_index, op)| Some((op_index, removal(op)?))).collect();
     let mut failures = Vec::new();
     if !removals.is_empty() {
-        let view = context.view(Consistency::Leader).await?;
+        let view = context.view(Consistency::Strong).await?;
         for (op_index, gone) in removals {
             failures.extend(removal_refusal(context, &view, &gone)?.map(|why| TxnFailure::other(op_index, why)));
         }

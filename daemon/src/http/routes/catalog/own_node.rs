@@ -21,7 +21,7 @@ pub(crate) async fn wait_until_registered(context: &MemberContext, host: &str) -
     let topic = Topic::key(WatchKind::Nodes, host.to_ascii_lowercase().as_bytes());
     let mut watch = context.cluster.consensus.watches().subscribe(vec![topic]);
     // Without a leader, this read waits for one, and then returns the error.
-    while !is_registered(context, host, Consistency::Leader).await? {
+    while !is_registered(context, host, Consistency::Strong).await? {
         if timeout_at(until, watch.changed()).await.is_err() {
             let text = "this host is not in the catalog yet, where the leader registers it; try again";
             return Err(ApiError::timed_out(text));

@@ -41,7 +41,7 @@ impl ReplacedRows {
             return Ok(ReplacedRows(Vec::new()));
         }
         let local = read_from(&consensus.state().view()?)?;
-        if local.is_empty() { Ok(local) } else { Ok(read_from(&context.view(Consistency::Leader).await?)?) }
+        if local.is_empty() { Ok(local) } else { Ok(read_from(&context.view(Consistency::Strong).await?)?) }
     }
 
     fn from_view(

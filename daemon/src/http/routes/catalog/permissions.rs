@@ -79,7 +79,7 @@ pub(crate) async fn refused_node_id_changes<'n>(
     if nodes.is_empty() || keep_their_ids(&context.cluster.consensus.state().view()?, nodes)? {
         return Ok(Vec::new());
     }
-    let view = context.view(Consistency::Leader).await?;
+    let view = context.view(Consistency::Strong).await?;
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let mut refused = Vec::new();
     for node in nodes {

@@ -79,7 +79,7 @@ pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'
     require_runnable_checks(&registration)?;
     let mut has_same_urls = true;
     if api_request.query.has(COMPARE_URLS.name) {
-        let view = context.view(Consistency::Leader).await?;
+        let view = context.view(Consistency::Strong).await?;
         let node = registration.node.name;
         // The comparison needs the permission to write, so that other clients cannot test guesses of a password.
         let guard = context.cluster.acl.guard_for(&api_request.caller, &view)?;
@@ -187,7 +187,7 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
     }
     let gone = Deregistration { node, service_id, check_id };
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);
-    let refusal = host_protection::removal_refusal(context, &context.view(Consistency::Leader).await?, &gone)?;
+    let refusal = host_protection::removal_refusal(context, &context.view(Consistency::Strong).await?, &gone)?;
     if let Some(why) = refusal {
         return Err(conflict_if_authorized(context, api_request, allows, &why).await?);
     }

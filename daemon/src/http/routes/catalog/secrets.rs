@@ -44,7 +44,7 @@ pub(crate) async fn restore_password(
     check: &mut CheckBody,
 ) -> Result<(), ApiError> {
     let Some(masked) = url_of(&check.definition).filter(|url| has_masked_password(url)) else { return Ok(()) };
-    let stored = stored_url(&context.view(Consistency::Leader).await?, node, check.to_row().id)?;
+    let stored = stored_url(&context.view(Consistency::Strong).await?, node, check.to_row().id)?;
     let Some(stored) = stored else { return Ok(()) };
     let stored_masked = mask_password(&stored);
     let has_password = stored_masked != stored;

@@ -63,7 +63,7 @@ async fn verify_token(
         ApiError::forbidden(format!("`join_token`: {why}"))
     };
     let token = Token::parse(text).map_err(|error| refused(None, JoinRefusalReason::Malformed, &error))?;
-    let stored = context.view(Consistency::Leader).await?.join_token(&token.id().bytes())?;
+    let stored = context.view(Consistency::Strong).await?.join_token(&token.id().bytes())?;
     let Some(stored) = stored.filter(|stored| stored.public_key == token::public_key(&token)) else {
         let reason = JoinRefusalReason::Token(JoinTokenRefusal::Unknown);
         return Err(refused(Some(&token), reason, &"this cluster does not know it"));

@@ -147,7 +147,7 @@ pub(crate) async fn ensure_own_ca(context: &MemberContext) -> Result<[u8; 32], A
     }
     if let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|ca| ca.tls().lacks_join_tokens()) {
         // Without a leader, that is the error to report.
-        drop(context.view(Consistency::Leader).await?);
+        drop(context.view(Consistency::Strong).await?);
         ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)).with_reason_of(&error))?;
     }
     ca_pin(context).await
@@ -214,7 +214,7 @@ fn format_expiry(expires_ms: u64) -> Option<String> {
 
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
 async fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
-    let view = context.view(Consistency::Leader).await?;
+    let view = context.view(Consistency::Strong).await?;
     let record = view.cluster_record(ca::CA_RECORD_KEY.as_bytes())?;
     let record = match record {
         Some((record, _)) if context.cluster.certificates.ca.is_some() => record,

@@ -132,7 +132,7 @@ async fn check_undoable(
     batch: &KvBatch<'_>,
 ) -> Result<(), ApiError> {
     let consensus = &context.cluster.consensus;
-    let permit = consensus.permit(Consistency::Leader).await?;
+    let permit = consensus.permit(Consistency::Strong).await?;
     // Permissions are checked first, because the reason of a refusal depends on the values.
     let guard = context.fresh_acl_guard(request).await?;
     batch.ops.iter().try_for_each(|write| kv::authorize(&guard, write))?;

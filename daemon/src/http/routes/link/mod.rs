@@ -187,7 +187,7 @@ async fn remove(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
 
 async fn existing_link(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Link, ApiError> {
     let name = request.name_in_path("Missing datacenter")?;
-    let row = context.view(Consistency::Leader).await?.link(&name)?;
+    let row = context.view(Consistency::Strong).await?.link(&name)?;
     let missing =
         || ApiError::not_found(format!("there is no link with {name:?}; `konsulctl cluster links` lists all"));
     Ok(row.ok_or_else(missing)?.value)

@@ -288,12 +288,12 @@ async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Up
         return Err(ApiError::conflict(text.to_owned()));
     }
     let selection = {
-        let here = context.view(Consistency::Leader).await?;
+        let here = context.view(Consistency::Strong).await?;
         let archive = trial.restored.store().view()?;
         AclSelection::select_by_names(&archive, &here, &acl_names, context.host.clock.wall().as_millis())?
     };
     let catalog = {
-        let here = context.view(Consistency::Leader).await?;
+        let here = context.view(Consistency::Strong).await?;
         CatalogSelection::select_by_names(&trial.restored.store().view()?, &here, &catalog_names)?
     };
     let mut restored: Vec<_> =
@@ -453,7 +453,7 @@ async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>,
     let consensus = &context.cluster.consensus;
     if let Some(settings) = &reported.settings {
         // A new member has to know the reports of the others first.
-        drop(context.view(Consistency::Leader).await?);
+        drop(context.view(Consistency::Strong).await?);
         backup::record_settings(consensus, settings).await?;
     } else if let Some(observed) = &reported.observed {
         backup::record_observation(consensus, observed, context.host.clock.wall().as_millis()).await?;
@@ -549,7 +549,7 @@ async fn plan_restore(
     let own_cluster_id = context.cluster.consensus.identity().cluster_id;
     let issuer = &context.cluster.issuer;
     let skips_tenants = !issuer.can_have_tenants() && !issuer.missing_tenants(restored.store())?.is_empty();
-    let current = context.view(Consistency::Leader).await?;
+    let current = context.view(Consistency::Strong).await?;
     let archived = restored.store().view()?;
     let now_ms = context.host.clock.wall().as_millis();
     let is_of_other_cluster = *cluster_id != own_cluster_id;
