@@ -85,7 +85,7 @@ pub struct AclGuard(Option<Enforcement>);
 #[derive(Debug, Clone)]
 struct Enforcement {
     token: Arc<ResolvedToken>,
-    /// Index of the last change of the permissions.
+    /// Index of the last change of access control.
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
     watch_mode: Option<WatchModeRecorder>,
@@ -125,7 +125,12 @@ impl AclGuard {
     /// Creates the guard for a client in another datacenter. It allows what both the client and the policy of the link may do.
     pub(super) fn for_linked_client(client: &Permissions, policy: Arc<ResolvedToken>, index: Index) -> AclGuard {
         let permissions = client.intersection(&policy.permissions);
-        let token = Arc::new(ResolvedToken { accessor: LINKED_CLIENT_ACCESSOR, permissions, expires_ms: 0 });
+        let token = Arc::new(ResolvedToken {
+            accessor: LINKED_CLIENT_ACCESSOR,
+            permissions,
+            expires_ms: 0,
+            modify_index: policy.modify_index,
+        });
         let has_filtered_results = Arc::default();
         AclGuard(Some(Enforcement { token, index, watch_mode: None, link_policy: Some(policy), has_filtered_results }))
     }
@@ -139,6 +144,7 @@ impl AclGuard {
             accessor: Uuid::try_parse(&permissions.accessor).unwrap_or_default().into_bytes(),
             permissions: from_api_rules(&permissions.rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
+            modify_index: Index::ZERO,
         };
         AclGuard::for_token(Arc::new(token), Index::ZERO, None)
     }
@@ -190,7 +196,7 @@ impl AclGuard {
     /// Returns the index of the last change of the permissions; 0 if nothing is checked. A cached response remains valid for the same
     /// client as long as this index is the same.
     pub fn index(&self) -> Index {
-        self.0.as_ref().map_or(Index::ZERO, |enforcement| enforcement.index)
+        self.0.as_ref().map_or(Index::ZERO, |enforcement| enforcement.token.modify_index)
     }
 
     /// Returns the accessor of the client's token, if that is a token of this cluster.
@@ -223,7 +229,7 @@ impl AclGuard {
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
     pub fn allows_writing_any(&self, resource: Resource) -> bool {
         let Some(Enforcement { token, .. }) = &self.0 else { return true };
-        token.permissions.rules().iter().any(|rule| rule.resource == resource && rule.level == Level::Write)
+        token.permissions.allows_writing_any(resource)
     }
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
@@ -295,7 +301,7 @@ impl AclGuard {
     /// Marks the response about a hidden resource, and returns its index. Neither depends on whether the resource exists or changes.
     pub fn index_of_hidden(&self) -> Index {
         self.mark_filtered();
-        self.index().max(Index::new(1))
+        self.0.as_ref().map_or(Index::ZERO, |enforcement| enforcement.index).max(Index::new(1))
     }
 
     /// Returns whether the client may see every key with this prefix, whichever exist.
@@ -441,7 +447,8 @@ mod tests {
     fn an_agent_authorizes_like_a_server() {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
         let permissions = Permissions::from_rules(&Rule::parse(rules).unwrap()).with_list_level(true);
-        let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
+        let holder =
+            Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9, modify_index: Index::ZERO });
         let described = AclGuard::for_token(Arc::clone(&holder), Index::new(3), None).agent_permissions();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
         assert_eq!(AclGuard::from_agent_permissions(&described).0.unwrap().token, holder);

@@ -1,7 +1,7 @@
 //! Access control: identifies clients and decides what they may do.
 //!
 //! Permissions are read from the same [`konsul_state::View`] as the data, so they are as current as the response. `konsul-state` contains
-//! the rules themselves; this module caches the compiled permissions of each token until something changes. A login exchanges a signed
+//! the rules themselves; this module caches each compiled policy until that policy changes. A login exchanges a signed
 //! token, whose issuer a [`JwtLoginMethod`] names, for a token of the cluster.
 //!
 //! Knows nothing about: the API, DNS, Raft.
@@ -11,6 +11,7 @@ mod issuers;
 mod link_policy;
 mod method;
 mod mode;
+mod policy_cache;
 mod refusals;
 mod resolver;
 mod secrets;

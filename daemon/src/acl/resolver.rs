@@ -2,19 +2,15 @@
 
 use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSOR, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
-use super::link_policy::parse_link_policy;
+use super::policy_cache::CompiledPolicies;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
-use konsul_api::sync::lock;
 use konsul_net::WebProxy;
-use konsul_state::{ANONYMOUS_ACCESSOR, AclMode, Index, Permissions, ResolvedToken, StateError, View};
-use std::collections::HashMap;
+use konsul_state::{AclMode, Index, Permissions, ResolvedToken, StateError, View};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
-/// Number of clients whose compiled permissions are cached. When it is reached, the cache is emptied; frequent clients soon fill it again.
-const CACHED_TOKENS_MAX: usize = 10_000;
 /// The role in which `konsulctl migrate` stores the permissions of Consul's tokens for DNS.
 const DNS_ROLE: &str = "dns-as-in-consul";
 
@@ -72,7 +68,7 @@ pub enum AccessError {
     State(#[from] StateError),
 }
 
-/// Looks up and caches the permissions of all clients. Cheap to clone.
+/// Looks up the permissions of all clients. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AclResolver(Arc<ResolverState>);
 
@@ -83,21 +79,7 @@ struct ResolverState {
     refusals: Refusals,
     issuer_keys: IssuerKeyCache,
     is_watch_mode: AtomicBool,
-    cache: Mutex<TokenCache>,
-}
-
-/// Compiled permissions as of one index. A value of `None` means that the token is unknown.
-#[derive(Debug, Default)]
-struct TokenCache {
-    index: Index,
-    token_by_principal: HashMap<CacheKey, Option<Arc<ResolvedToken>>>,
-}
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct CacheKey {
-    principal: Principal,
-    /// The datacenter to which the permissions apply; `None`: this one.
-    other_datacenter: Option<Box<str>>,
+    policies: CompiledPolicies,
 }
 
 /// Returns whether the permissions of a client in other datacenters depend on a token.
@@ -121,7 +103,7 @@ impl AclResolver {
             refusals,
             issuer_keys: IssuerKeyCache::new(clock, proxy),
             is_watch_mode: AtomicBool::new(false),
-            cache: Mutex::default(),
+            policies: CompiledPolicies::default(),
         }))
     }
 
@@ -164,7 +146,7 @@ impl AclResolver {
         }
         if caller.principal == Principal::EqualTokens {
             let permissions = caller.delegated.as_deref().cloned().unwrap_or_default();
-            let token = token_without_expiry([0; 16], permissions);
+            let token = token_without_expiry([0; 16], permissions, view.revocation_index()?);
             return Ok(AclGuard::for_token(Arc::new(token), view.acl_index()?, None));
         }
         self.guard_in_datacenter(caller, None, view)
@@ -202,7 +184,7 @@ impl AclResolver {
             return Ok(AclGuard::for_token(token.ok_or(AccessError::UnknownToken)?, index, None));
         }
         // In watch mode, an unknown token counts as one without permissions.
-        let token = token.unwrap_or_else(|| Arc::new(token_without_expiry([0; 16], Permissions::default())));
+        let token = token.unwrap_or_else(|| Arc::new(token_without_expiry([0; 16], Permissions::default(), index)));
         let recorder = WatchModeRecorder {
             refusals: self.0.refusals.clone(),
             client_address: caller.address,
@@ -235,67 +217,55 @@ impl AclResolver {
         other_datacenter: Option<&str>,
         view: &View,
     ) -> Result<Option<Arc<ResolvedToken>>, StateError> {
-        let key = CacheKey { principal: caller.principal, other_datacenter: other_datacenter.map(Box::from) };
         let now_ms = self.0.clock.wall().as_millis();
-        Ok(self.cached_token(key, view)?.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms))
+        let token = self.resolve_token(caller.principal, other_datacenter, view)?;
+        Ok(token.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms).map(Arc::new))
     }
 
-    /// Returns the token from the cache, or resolves it in this view and caches it. The cache holds tokens of one ACL index only, and is
-    /// emptied when the view is newer or the cache is full.
-    fn cached_token(&self, key: CacheKey, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
-        let index = view.acl_index()?;
-        {
-            let cache = lock(&self.0.cache);
-            if cache.index == index
-                && let Some(token) = cache.token_by_principal.get(&key)
-            {
-                return Ok(token.clone());
-            }
-        }
-        let token = self.resolve_token(&key, view)?.map(Arc::new);
-        let mut cache = lock(&self.0.cache);
-        if cache.index < index || cache.token_by_principal.len() >= CACHED_TOKENS_MAX {
-            *cache = TokenCache { index, token_by_principal: HashMap::new() };
-        }
-        // The view may be older than the cached permissions.
-        if cache.index == index {
-            cache.token_by_principal.insert(key, token.clone());
-        }
-        Ok(token)
+    /// Returns the token whose secret has this hash, or else the anonymous one, even if it has expired.
+    pub fn token_of_secret(&self, secret: Option<&[u8; 32]>, view: &View) -> Result<Option<ResolvedToken>, StateError> {
+        view.resolve_acl_token_with(secret, &self.0.datacenter, &self.0.policies)
     }
 
-    fn resolve_token(&self, key: &CacheKey, view: &View) -> Result<Option<ResolvedToken>, StateError> {
-        let datacenter = key.other_datacenter.as_deref().unwrap_or(&self.0.datacenter);
-        match &key.principal {
+    /// Reads the token and its roles for each request, which takes a few lookups. Only policies are expensive, and cached.
+    fn resolve_token(
+        &self,
+        principal: Principal,
+        other_datacenter: Option<&str>,
+        view: &View,
+    ) -> Result<Option<ResolvedToken>, StateError> {
+        let datacenter = other_datacenter.unwrap_or(&self.0.datacenter);
+        let policies = &self.0.policies;
+        let anonymous = || view.resolve_acl_token_with(None, datacenter, policies);
+        match principal {
             Principal::Link(spki_hash) => {
-                let Some(link) = view.link_from_key(spki_hash)?.and_then(|row| row.value.incoming) else {
-                    return Ok(None);
-                };
-                // A policy is checked before it is stored.
-                let permissions = parse_link_policy(&link.policy).unwrap_or_default();
-                Ok(Some(token_without_expiry(LINK_POLICY_ACCESSOR, permissions)))
+                let Some(row) = view.link_from_key(&spki_hash)? else { return Ok(None) };
+                let Some(link) = row.value.incoming else { return Ok(None) };
+                let permissions = policies.link_permissions(spki_hash, row.modify_index, &link.policy);
+                Ok(Some(token_without_expiry(LINK_POLICY_ACCESSOR, permissions, row.modify_index)))
             }
-            Principal::Dns => match view.acl_role_permissions(DNS_ROLE, datacenter)? {
-                Some(permissions) => Ok(Some(token_without_expiry(ANONYMOUS_ACCESSOR, permissions))),
-                None => view.resolve_acl_token(None, datacenter),
+            Principal::Dns => match view.resolve_acl_role(DNS_ROLE, datacenter, policies)? {
+                Some(token) => Ok(Some(token)),
+                None => anonymous(),
             },
             Principal::EqualTokens => Ok(None),
-            Principal::Administrator | Principal::Anonymous => view.resolve_acl_token(None, datacenter),
+            Principal::Administrator | Principal::Anonymous => anonymous(),
             Principal::Bearer(secret) => {
-                let Some(token) = view.resolve_acl_token(Some(secret), datacenter)? else { return Ok(None) };
-                let is_local_token_elsewhere = key.other_datacenter.is_some()
+                let Some(token) = view.resolve_acl_token_with(Some(&secret), datacenter, policies)? else {
+                    return Ok(None);
+                };
+                let is_local_token_elsewhere = other_datacenter.is_some()
                     && view.acl_token(&token.accessor)?.is_some_and(|row| row.value.is_local);
                 if !is_local_token_elsewhere {
                     return Ok(Some(token));
                 }
                 // As in Consul, a local token counts as the anonymous one elsewhere.
-                let anonymous = view.resolve_acl_token(None, datacenter)?;
-                Ok(anonymous.map(|anonymous| ResolvedToken { expires_ms: token.expires_ms, ..anonymous }))
+                Ok(anonymous()?.map(|anonymous| ResolvedToken { expires_ms: token.expires_ms, ..anonymous }))
             }
         }
     }
 }
 
-fn token_without_expiry(accessor: [u8; 16], permissions: Permissions) -> ResolvedToken {
-    ResolvedToken { accessor, permissions, expires_ms: 0 }
+fn token_without_expiry(accessor: [u8; 16], permissions: Permissions, modify_index: Index) -> ResolvedToken {
+    ResolvedToken { accessor, permissions, expires_ms: 0, modify_index }
 }

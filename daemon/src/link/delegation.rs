@@ -76,7 +76,11 @@ mod tests {
 
     fn header(policy: &str, access: Access) -> Option<HeaderValue> {
         let permissions = Permissions::from_rules(&Rule::parse(policy).unwrap());
-        encode_permissions(Some(&ResolvedToken { accessor: rand::random(), permissions, expires_ms: 0 }), access)
+        let modify_index = konsul_state::Index::ZERO;
+        encode_permissions(
+            Some(&ResolvedToken { accessor: rand::random(), permissions, expires_ms: 0, modify_index }),
+            access,
+        )
     }
 
     #[test]

@@ -61,9 +61,9 @@ mod writes;
 
 pub use acl::{
     ANONYMOUS_ACCESSOR, AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken,
-    AclWrite, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES,
-    NodeIdentity, PermissionBasis, Permissions, READ_ONLY_POLICY_ID, READ_ONLY_POLICY_NAME, ResolvedToken, Resource,
-    Rule, ServiceIdentity, TokenLocality,
+    AclWrite, CompiledPolicy, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME,
+    MANAGEMENT_RULES, NodeIdentity, PermissionBasis, Permissions, PolicyCache, READ_ONLY_POLICY_ID,
+    READ_ONLY_POLICY_NAME, ResolvedToken, Resource, Rule, ServiceIdentity, TokenLocality,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
 pub use audit::{

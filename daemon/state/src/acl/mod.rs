@@ -4,6 +4,7 @@
 //! knew all revocations of permissions ([`AclChecked`]). If a later one has changed its [`PermissionBasis`], the write is not applied,
 //! and the node checks it again.
 
+mod compiled;
 mod enable;
 mod login;
 mod permission_check;
@@ -15,6 +16,7 @@ mod settings;
 mod view;
 mod write;
 
+pub use compiled::{CompiledPolicy, PolicyCache};
 pub use enable::EnableAcl;
 pub use login::{AclAuthMethod, AclBindType, AclBindingRule, TokenLocality};
 pub use permission_check::{AclChecked, PermissionBasis};

@@ -1,16 +1,24 @@
 //! The combined permissions of all rules that apply to a client.
 
 use super::rule::{Level, Resource, Rule};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
-/// The merged rules of one client. Clients do not share them.
+/// The memory that a compiled rule takes besides its name.
+const RULE_OVERHEAD_BYTES: usize = 80;
+
+/// The rules of one client. Each policy stays a set of its own, so that all its tokens share one copy. A clone copies no rule.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Permissions {
-    rules: BTreeMap<Resource, NameRules>,
+    /// None of them is empty.
+    sets: Vec<Arc<RuleSet>>,
     /// Whether a list of keys requires the level `list`.
     needs_list_level: bool,
 }
+
+type RuleSet = BTreeMap<Resource, NameRules>;
 
 /// Rules for one kind of resource. The names are in the form in which they are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -22,14 +30,45 @@ struct NameRules {
 impl Permissions {
     /// Merges rules. If two rules have the same name, the stronger one applies, no matter which policy it is from.
     pub fn from_rules<'r>(rules: impl IntoIterator<Item = &'r Rule>) -> Permissions {
-        let mut permissions = Permissions::default();
+        let mut set = RuleSet::new();
         for Rule { resource, name, is_prefix, level } in rules {
-            let names = permissions.rules.entry(*resource).or_default();
+            let names = set.entry(*resource).or_default();
             let names = if *is_prefix { &mut names.prefixes } else { &mut names.exact };
-            let known = names.entry(resource.normalize_name(name.as_bytes())).or_insert(*level);
-            *known = known.merged(*level);
+            add_level(names, resource.normalize_name(name.as_bytes()), *level);
         }
-        permissions
+        Permissions::from_set(set)
+    }
+
+    fn from_set(set: RuleSet) -> Permissions {
+        let sets = if set.is_empty() { Vec::new() } else { vec![Arc::new(set)] };
+        Permissions { sets, needs_list_level: false }
+    }
+
+    /// Adds the rules of `other`, with the same effect as if [`Permissions::from_rules`] had merged them.
+    pub fn include(&mut self, other: &Permissions) {
+        self.sets.extend(other.sets.iter().cloned());
+    }
+
+    /// Estimates the memory that the rules take.
+    pub fn size_bytes(&self) -> usize {
+        let of_resources = self.sets.iter().flat_map(|set| set.values());
+        let names = of_resources.flat_map(|names| names.exact.keys().chain(names.prefixes.keys()));
+        names.map(|name| RULE_OVERHEAD_BYTES + name.len()).sum()
+    }
+
+    /// Copies all rules into one set.
+    fn merged(&self) -> RuleSet {
+        let mut merged = RuleSet::new();
+        for (resource, names) in self.sets.iter().flat_map(|set| set.iter()) {
+            let to = merged.entry(*resource).or_default();
+            for (name, level) in &names.exact {
+                add_level(&mut to.exact, name.clone(), *level);
+            }
+            for (name, level) in &names.prefixes {
+                add_level(&mut to.prefixes, name.clone(), *level);
+            }
+        }
+        merged
     }
 
     /// Returns the same rules with this setting: a list of keys requires the level `list` if it is true, else `read`.
@@ -42,10 +81,10 @@ impl Permissions {
         self.needs_list_level
     }
 
-    /// Returns the merged rules. [`Permissions::from_rules`] returns the same permissions for them.
+    /// Returns the merged rules. [`Permissions::from_rules`] returns permissions with the same effect for them.
     pub fn rules(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for (resource, names) in &self.rules {
+        for (resource, names) in &self.merged() {
             for (is_prefix, names) in [(false, &names.exact), (true, &names.prefixes)] {
                 let rule = |(name, level): (&Vec<u8>, &Level)| {
                     Rule::new(*resource, &String::from_utf8_lossy(name), is_prefix, *level)
@@ -59,9 +98,10 @@ impl Permissions {
     /// Returns the permissions that both have. The result has no rule without an effect, so equal permissions have equal rules.
     pub fn intersection(&self, other: &Permissions) -> Permissions {
         let needs_list_level = self.needs_list_level || other.needs_list_level;
-        let mut result = Permissions { rules: BTreeMap::new(), needs_list_level };
-        for (resource, own_rules) in &self.rules {
-            let Some(other_rules) = other.rules.get(resource) else { continue };
+        let mut result = RuleSet::new();
+        let other_set = other.merged();
+        for (resource, own_rules) in &self.merged() {
+            let Some(other_rules) = other_set.get(resource) else { continue };
             // A side that does not need the level `list` may list all keys that it reads.
             // If the result needs that level, `read` on such a side therefore counts as `list`.
             let effective_level = |side: &Permissions, level: Option<Level>| match level.unwrap_or(Level::Deny) {
@@ -72,10 +112,10 @@ impl Permissions {
                 effective_level(self, own_level).lower(effective_level(other, other_level))
             });
             if names != NameRules::default() {
-                result.rules.insert(*resource, names);
+                result.insert(*resource, names);
             }
         }
-        result
+        Permissions::from_set(result).with_list_level(needs_list_level)
     }
 
     /// Whether the keys under a prefix may be listed. The list contains only the keys that the client may read.
@@ -85,8 +125,12 @@ impl Permissions {
 
     /// Whether a name may be used at the wanted level. The exact rule for the name decides, else the rule with the longest matching prefix.
     pub fn allows(&self, resource: Resource, name: &[u8], wanted: Level) -> bool {
-        let Some(names) = self.rules.get(&resource) else { return false };
-        names.level(&resource.normalize_name(name)).is_some_and(|level| level.includes(wanted))
+        self.level(resource, &resource.normalize_name(name)).is_some_and(|level| level.includes(wanted))
+    }
+
+    /// Whether at least one resource of this kind may be written.
+    pub fn allows_writing_any(&self, resource: Resource) -> bool {
+        self.levels_under_prefix(resource, b"").any(|level| level == Level::Write)
     }
 
     /// Whether all keys under a prefix may be deleted by one command.
@@ -101,20 +145,64 @@ impl Permissions {
 
     /// Whether the rule for all names under a prefix allows the level, and no rule for a longer name allows less.
     fn allows_tree(&self, resource: Resource, prefix: &[u8], wanted: Level) -> bool {
-        let Some(names) = self.rules.get(&resource) else { return false };
-        names.longest_prefix_level(prefix).is_some_and(|level| level.includes(wanted))
-            && names.levels_under_prefix(prefix).all(|level| level.includes(wanted))
+        self.prefix_level(resource, prefix).is_some_and(|level| level.includes(wanted))
+            && self.levels_under_prefix(resource, prefix).all(|level| level.includes(wanted))
     }
 
     /// Whether a readable name under a prefix is possible. If not, a list of them is always empty.
     pub fn may_read_any_under(&self, resource: Resource, prefix: &[u8]) -> bool {
-        let Some(names) = self.rules.get(&resource) else { return false };
-        names
-            .longest_prefix_level(prefix)
+        self.prefix_level(resource, prefix)
             .into_iter()
-            .chain(names.levels_under_prefix(prefix))
+            .chain(self.levels_under_prefix(resource, prefix))
             .any(|level| level.includes(Level::Read))
     }
+
+    fn rules_of(&self, resource: Resource) -> impl Iterator<Item = &NameRules> {
+        self.sets.iter().filter_map(move |set| set.get(&resource))
+    }
+
+    /// Returns the level of a name that is in the form in which it is compared.
+    fn level(&self, resource: Resource, name: &[u8]) -> Option<Level> {
+        let exact = self.rules_of(resource).filter_map(|names| names.exact.get(name).copied());
+        exact.reduce(Level::merged).or_else(|| self.prefix_level(resource, name))
+    }
+
+    /// Returns the level of the longest prefix that matches `name`, in whichever sets it is.
+    fn prefix_level(&self, resource: Resource, name: &[u8]) -> Option<Level> {
+        let longest = self.rules_of(resource).filter_map(|names| names.longest_prefix(name)).reduce(|a, b| {
+            match a.length.cmp(&b.length) {
+                Ordering::Less => b,
+                Ordering::Equal => PrefixMatch { level: a.level.merged(b.level), ..a },
+                Ordering::Greater => a,
+            }
+        });
+        longest.map(|found| found.level)
+    }
+
+    /// Returns the merged levels of all rules whose names begin with `prefix`.
+    fn levels_under_prefix<'a>(&'a self, resource: Resource, prefix: &'a [u8]) -> impl Iterator<Item = Level> {
+        self.rules_of(resource).flat_map(move |names| {
+            let exact = names_under(&names.exact, prefix).filter_map(move |name| self.level(resource, name));
+            exact.chain(names_under(&names.prefixes, prefix).filter_map(move |name| self.prefix_level(resource, name)))
+        })
+    }
+}
+
+/// The prefix rule that matches a name.
+#[derive(Clone, Copy)]
+struct PrefixMatch {
+    length: usize,
+    level: Level,
+}
+
+fn add_level(levels: &mut BTreeMap<Vec<u8>, Level>, name: Vec<u8>, level: Level) {
+    let known = levels.entry(name).or_insert(level);
+    *known = known.merged(level);
+}
+
+fn names_under<'a>(levels: &'a BTreeMap<Vec<u8>, Level>, prefix: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    let from: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(prefix), Bound::Unbounded);
+    levels.range::<[u8], _>(from).map(|(name, _)| name.as_slice()).take_while(move |name| name.starts_with(prefix))
 }
 
 impl NameRules {
@@ -142,23 +230,19 @@ impl NameRules {
         result
     }
 
-    /// Returns the levels of all rules whose names begin with `prefix`.
-    fn levels_under_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Level> {
-        [&self.exact, &self.prefixes].into_iter().flat_map(move |names| {
-            let below = names.range(prefix.to_vec()..).take_while(move |(name, _)| name.starts_with(prefix));
-            below.map(|(_, level)| *level)
-        })
+    fn longest_prefix_level(&self, name: &[u8]) -> Option<Level> {
+        self.longest_prefix(name).map(|found| found.level)
     }
 
-    /// Returns the level of the longest prefix rule that matches `name`. It examines only a few rules, however many there are.
-    fn longest_prefix_level(&self, name: &[u8]) -> Option<Level> {
+    /// Returns the longest prefix rule that matches `name`. It examines only a few rules, however many there are.
+    fn longest_prefix(&self, name: &[u8]) -> Option<PrefixMatch> {
         // Looks at the last rule that sorts at or before `candidate`, and shortens `candidate` until that rule is a prefix of `name`.
         let mut candidate = name;
         loop {
             let before: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(candidate));
             let (found, level) = self.prefixes.range::<[u8], _>(before).next_back()?;
             if name.starts_with(found) {
-                return Some(*level);
+                return Some(PrefixMatch { length: found.len(), level: *level });
             }
             // Any other matching prefix is at most as long as the common beginning of both.
             let common = candidate.iter().zip(found).take_while(|(a, b)| a == b).count();
@@ -256,6 +340,39 @@ mod tests {
             let granted = granted.clone().with_list_level(lists_are_apart);
             let listed = Permissions::from_rules(&granted.rules()).with_list_level(granted.needs_list_level());
             assert_eq!(listed, granted);
+        }
+    }
+
+    #[test]
+    fn separate_policies_decide_like_their_merged_rules() {
+        let mut rules = Vec::new();
+        for kind in ["k", "kp"] {
+            for name in ["", "a", "ab"] {
+                rules.extend(["deny", "read", "write"].map(|level| format!("{kind} {name} {level}")));
+            }
+        }
+        let decisions = |permissions: &Permissions, name: &[u8]| {
+            [
+                permissions.allows(Resource::Key, name, Read),
+                permissions.allows(Resource::Key, name, Write),
+                permissions.allows_deleting_tree(name),
+                permissions.may_read_any_under(Resource::Key, name),
+                permissions.allows_writing_any(Resource::Key),
+            ]
+        };
+        for first in &rules {
+            for second in &rules {
+                for third in &rules {
+                    let merged = parse_key_rules(&[first, second, third]);
+                    let mut separate = parse_key_rules(&[first, second]);
+                    separate.include(&parse_key_rules(&[third]));
+                    assert_eq!(separate.rules(), merged.rules());
+                    for name in ["", "a", "ab", "abc", "b"] {
+                        let [found, expected] = [&separate, &merged].map(|it| decisions(it, name.as_bytes()));
+                        assert_eq!(found, expected, "{first}, {second}, {third}: {name}");
+                    }
+                }
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! Reads access control: finds the token of a secret, and the rules of this token.
 
+use super::compiled::{CompiledPolicy, NoCache, PolicyCache};
 use super::login::{AclAuthMethod, AclBindingRule};
 use super::permissions::Permissions;
 use super::row::{AclPolicy, AclRole, AclToken, Identities};
@@ -7,7 +8,7 @@ use super::rule::{Level, Resource, Rule};
 use super::settings::{AclMode, read_bool_setting, read_mode};
 use crate::codec::{DecodeError, Reader};
 use crate::indexes::TableIndexes;
-use crate::rows::Row;
+use crate::rows::{self, Row};
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS,
     ACL_TOKENS, SM, sm,
@@ -15,6 +16,7 @@ use crate::schema::{
 use crate::table::TableId;
 use crate::version::VERSION_OF_CLIENT_ISOLATION;
 use crate::{Index, StateError, View};
+use std::collections::BTreeSet;
 
 /// The id of the policy `global-management`, which always exists and allows everything.
 pub const MANAGEMENT_POLICY_ID: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
@@ -36,6 +38,8 @@ pub struct ResolvedToken {
     pub permissions: Permissions,
     /// The time from which the token is invalid; 0: it does not expire.
     pub expires_ms: u64,
+    /// An index that rises with every change of these permissions. New tokens and policies of other clients do not raise it.
+    pub modify_index: Index,
 }
 
 /// The rules of the policy `global-management`.
@@ -190,6 +194,16 @@ impl View {
         secret: Option<&[u8; 32]>,
         datacenter: &str,
     ) -> Result<Option<ResolvedToken>, StateError> {
+        self.resolve_acl_token_with(secret, datacenter, &NoCache)
+    }
+
+    /// Like [`View::resolve_acl_token`], but compiles only the policies that the cache lacks.
+    pub fn resolve_acl_token_with(
+        &self,
+        secret: Option<&[u8; 32]>,
+        datacenter: &str,
+        cache: &impl PolicyCache,
+    ) -> Result<Option<ResolvedToken>, StateError> {
         let accessor = match secret {
             None => ANONYMOUS_ACCESSOR,
             Some(secret) => match self.acl_accessor_of_secret(secret)? {
@@ -197,60 +211,101 @@ impl View {
                 None => return Ok(None),
             },
         };
-        let Some(token) = self.acl_token(&accessor)?.map(|row| row.value) else {
+        let mut grants = Grants::default();
+        let Some(Row { value: token, modify_index, .. }) = self.acl_token(&accessor)? else {
             // The anonymous token does not exist, so these clients have no permissions.
-            return Ok(secret.is_none().then(|| ResolvedToken {
-                accessor,
-                permissions: Permissions::default(),
-                expires_ms: 0,
-            }));
+            return if secret.is_none() { self.resolve(grants, datacenter, cache).map(Some) } else { Ok(None) };
         };
-        let mut rules = Vec::new();
-        self.add_policy_rules(&token.policies, datacenter, &mut rules)?;
-        add_identity_rules(&token.identities, datacenter, &mut rules);
-        for role in &token.roles {
-            if let Some(role) = self.acl_role(role)?.map(|row| row.value) {
-                self.add_policy_rules(&role.policies, datacenter, &mut rules)?;
-                add_identity_rules(&role.identities, datacenter, &mut rules);
+        grants.add(modify_index, &token.policies, &token.identities, datacenter);
+        for id in &token.roles {
+            if let Some(role) = self.acl_role(id)? {
+                grants.add(role.modify_index, &role.value.policies, &role.value.identities, datacenter);
             }
         }
-        Ok(Some(ResolvedToken {
-            accessor,
-            permissions: Permissions::from_rules(&rules).with_list_level(self.acl_needs_list_level()?),
-            expires_ms: token.expires_ms,
-        }))
+        let ResolvedToken { permissions, modify_index, .. } = self.resolve(grants, datacenter, cache)?;
+        let permissions = permissions.with_list_level(self.acl_needs_list_level()?);
+        Ok(Some(ResolvedToken { accessor, permissions, expires_ms: token.expires_ms, modify_index }))
     }
 
     /// Returns the permissions of the role with this name; `None`: there is no such role.
     pub fn acl_role_permissions(&self, name: &str, datacenter: &str) -> Result<Option<Permissions>, StateError> {
-        let Some(id) = self.acl_role_id_by_name(name)? else { return Ok(None) };
-        let Some(role) = self.acl_role(&id)?.map(|row| row.value) else { return Ok(None) };
-        let mut rules = Vec::new();
-        self.add_policy_rules(&role.policies, datacenter, &mut rules)?;
-        add_identity_rules(&role.identities, datacenter, &mut rules);
-        Ok(Some(Permissions::from_rules(&rules)))
+        Ok(self.resolve_acl_role(name, datacenter, &NoCache)?.map(|token| token.permissions))
     }
 
-    fn add_policy_rules(&self, ids: &[[u8; 16]], datacenter: &str, rules: &mut Vec<Rule>) -> Result<(), StateError> {
-        let parsed =
-            |text: &str| Rule::parse(text).map_err(|_| ACL_POLICIES.damaged(DecodeError::Invalid { what: "rules" }));
-        for id in ids {
-            if *id == MANAGEMENT_POLICY_ID {
-                rules.extend(parsed(MANAGEMENT_RULES)?);
-            } else if *id == READ_ONLY_POLICY_ID && self.built_in_read_only_policy()?.is_some() {
-                rules.extend(parsed(READ_ONLY_RULES)?);
-            } else if let Some(policy) =
-                self.acl_policy(id)?.filter(|row| applies_in_datacenter(&row.value.datacenters, datacenter))
-            {
-                rules.extend(parsed(policy.value.rules)?);
+    /// Returns an anonymous token that has only the role with this name; `None`: there is no such role.
+    pub fn resolve_acl_role(
+        &self,
+        name: &str,
+        datacenter: &str,
+        cache: &impl PolicyCache,
+    ) -> Result<Option<ResolvedToken>, StateError> {
+        let Some(id) = self.acl_role_id_by_name(name)? else { return Ok(None) };
+        let Some(role) = self.acl_role(&id)? else { return Ok(None) };
+        let mut grants = Grants::default();
+        grants.add(role.modify_index, &role.value.policies, &role.value.identities, datacenter);
+        self.resolve(grants, datacenter, cache).map(Some)
+    }
+
+    /// Returns an anonymous token with these grants.
+    fn resolve(&self, grants: Grants, datacenter: &str, cache: &impl PolicyCache) -> Result<ResolvedToken, StateError> {
+        let mut permissions = Permissions::from_rules(&grants.identity_rules);
+        // A deleted policy or role leaves no index behind, but its deletion is a revocation.
+        let mut modify_index = grants.newest_index.max(self.revocation_index()?);
+        for id in grants.policies {
+            let Some(policy_index) = self.policy_modify_index(&id)? else { continue };
+            modify_index = modify_index.max(policy_index);
+            let policy = cache.policy(id, policy_index, || self.compile_policy(&id))?;
+            if applies_in_datacenter(&policy.datacenters, datacenter) {
+                permissions.include(&policy.permissions);
             }
         }
-        Ok(())
+        Ok(ResolvedToken { accessor: ANONYMOUS_ACCESSOR, permissions, expires_ms: 0, modify_index })
+    }
+
+    /// Returns the index of a policy's last change, without reading its rules. It is 0 for a built-in one; `None`: there is no such policy.
+    fn policy_modify_index(&self, id: &[u8; 16]) -> Result<Option<Index>, StateError> {
+        if let Some(record) = self.store.tables.at(ACL_POLICIES).get(&self.txn, id)? {
+            return rows::decode_modify_index(record).map(Some).map_err(|e| ACL_POLICIES.damaged(e));
+        }
+        let is_built_in =
+            *id == MANAGEMENT_POLICY_ID || (*id == READ_ONLY_POLICY_ID && self.built_in_read_only_policy()?.is_some());
+        Ok(is_built_in.then_some(Index::ZERO))
+    }
+
+    fn compile_policy(&self, id: &[u8; 16]) -> Result<CompiledPolicy, StateError> {
+        let policy = match self.acl_policy(id)? {
+            Some(row) => row.value,
+            None if *id == MANAGEMENT_POLICY_ID => AclPolicy { rules: MANAGEMENT_RULES, ..AclPolicy::default() },
+            None if *id == READ_ONLY_POLICY_ID => AclPolicy { rules: READ_ONLY_RULES, ..AclPolicy::default() },
+            None => AclPolicy::default(),
+        };
+        let rules =
+            Rule::parse(policy.rules).map_err(|_| ACL_POLICIES.damaged(DecodeError::Invalid { what: "rules" }))?;
+        let datacenters = policy.datacenters.into_iter().map(str::to_owned).collect();
+        Ok(CompiledPolicy { permissions: Permissions::from_rules(&rules), datacenters })
     }
 }
 
-fn applies_in_datacenter(datacenters: &[&str], here: &str) -> bool {
-    datacenters.is_empty() || datacenters.iter().any(|datacenter| datacenter.eq_ignore_ascii_case(here))
+/// What a token and its roles grant.
+#[derive(Default)]
+struct Grants {
+    /// Ordered, so that tokens with the same policies have equal permissions, and can share responses.
+    policies: BTreeSet<[u8; 16]>,
+    identity_rules: Vec<Rule>,
+    /// The index of the newest change of the token and the roles.
+    newest_index: Index,
+}
+
+impl Grants {
+    fn add(&mut self, modify_index: Index, policies: &[[u8; 16]], identities: &Identities<'_>, datacenter: &str) {
+        self.newest_index = self.newest_index.max(modify_index);
+        self.policies.extend(policies);
+        add_identity_rules(identities, datacenter, &mut self.identity_rules);
+    }
+}
+
+fn applies_in_datacenter(datacenters: &[impl AsRef<str>], here: &str) -> bool {
+    datacenters.is_empty() || datacenters.iter().any(|datacenter| datacenter.as_ref().eq_ignore_ascii_case(here))
 }
 
 fn add_identity_rules(identities: &Identities<'_>, datacenter: &str, rules: &mut Vec<Rule>) {

@@ -86,6 +86,22 @@ fn a_token_has_the_permissions_of_its_policies_roles_and_identities() {
 }
 
 #[test]
+fn the_index_of_permissions_rises_with_their_own_changes_but_not_with_new_objects_of_other_clients() {
+    let log = Log::new();
+    log.token(1, AclToken { policies: vec![[1; 16]], roles: vec![[1; 16]], ..AclToken::default() });
+    let rises = |change: &dyn Fn()| {
+        let before = log.holder(1).unwrap().modify_index;
+        change();
+        log.holder(1).unwrap().modify_index > before
+    };
+    assert!(!rises(&|| log.token(2, AclToken::default())));
+    assert!(!rises(&|| log.policy(2, KEY)));
+    assert!(rises(&|| log.policy(1, KEY)));
+    assert!(rises(&|| log.change(AclWrite::Role(AclRole { id: [1; 16], name: "r", ..AclRole::default() }))));
+    assert!(rises(&|| log.change(AclWrite::DeletePolicy([1; 16]))));
+}
+
+#[test]
 fn clients_without_a_token_have_the_anonymous_permissions() {
     let log = Log::new();
     let anonymous = || log.store.store.view().unwrap().resolve_acl_token(None, "dc1").unwrap().unwrap();

@@ -7,7 +7,7 @@ use super::{
     ListFilter, WriteKind, content_hash, current_view_if_enabled, delete_object, id_in_path, id_text, list_response,
     mode, parse_id, propose_change, read_body, read_response, token_not_found_error, view_after_blocking,
 };
-use crate::acl::accessor_of_secret;
+use crate::acl::{AclResolver, accessor_of_secret};
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -460,9 +460,9 @@ pub(super) async fn list_by_permission(context: &MemberContext, request: &ApiReq
     })?;
     let (resource, level) = mode::parse_permission(resource, access)?;
     let name = request.query.first("name").unwrap_or_default().to_vec();
-    let datacenter = request.datacenter.to_owned();
+    let acl = context.cluster.acl.clone();
     let now_ms = context.host.clock.wall().as_millis();
-    let list = move |view: &View| tokens_that_allow(view, resource, &name, level, &datacenter, now_ms);
+    let list = move |view: &View| tokens_that_allow(view, resource, &name, level, &acl, now_ms);
     list_response(context, request, view, list).await
 }
 
@@ -472,7 +472,7 @@ fn tokens_that_allow(
     resource: Resource,
     name: &[u8],
     level: Level,
-    datacenter: &str,
+    acl: &AclResolver,
     now_ms: u64,
 ) -> Result<Vec<Token>, ApiError> {
     let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
@@ -482,7 +482,7 @@ fn tokens_that_allow(
     let mut tokens = Vec::new();
     for row in rows {
         let secret_hash = if row.accessor == ANONYMOUS_ACCESSOR { None } else { Some(&row.secret_hash) };
-        let Some(holder) = view.resolve_acl_token(secret_hash, datacenter)? else { continue };
+        let Some(holder) = acl.token_of_secret(secret_hash, view)? else { continue };
         let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
         if is_valid && holder.permissions.allows(resource, name, level) {
             tokens.push(Token { secret_id: String::new(), ..to_api(view, &row)? });
