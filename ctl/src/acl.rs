@@ -64,6 +64,9 @@ pub(crate) const BINDING_RULE_KIND: AclObjectKind = AclObjectKind {
     ],
 };
 
+/// The fields that decide what a binding rule grants, and to which logins.
+const BINDING_RULE_EFFECT: [&str; 4] = ["AuthMethod", "Selector", "BindType", "BindName"];
+
 impl AclObjectKind {
     pub(crate) fn path(&self, object: &Value) -> Path {
         Path::new(&format!("{}/{}", self.object_path, str_field(object, self.identifying_field)))
@@ -90,15 +93,42 @@ impl AclObjectKind {
         Ok(context.client.get(self.path(&listed)).await?)
     }
 
-    /// Returns the request that creates the object, or replaces the one with its name or id.
-    pub(crate) async fn upsert_request(&self, wanted: &Value, context: &Context) -> anyhow::Result<ApiRequest> {
-        let known = self.find_summary(&["Name", "ID"].map(|member| str_field(wanted, member)), context).await?;
-        let path = match known {
-            Some(known) => self.path(&known),
-            None => Path::new(self.object_path),
+    /// Returns the object that `wanted` replaces: the one with its name or id. A binding rule has no name, so without an id it replaces the
+    /// rule that grants the same to the same logins.
+    async fn find_replaced(&self, wanted: &Value, context: &Context) -> anyhow::Result<Option<Value>> {
+        let names = ["Name", "ID"].map(|member| str_field(wanted, member));
+        if self.noun != BINDING_RULE_KIND.noun || !str_field(wanted, "ID").is_empty() {
+            return self.find_summary(&names, context).await;
+        }
+        let has_same_effect = |rule: &Value| {
+            BINDING_RULE_EFFECT.iter().all(|member| str_field(rule, member) == str_field(wanted, member))
         };
-        ApiRequest::put(path).json(wanted)
+        Ok(self.list_summaries(&context.client).await?.into_iter().find(has_same_effect))
     }
+
+    /// Creates the object, or replaces the one with its name or id.
+    pub(crate) async fn upsert(&self, wanted: &Value, context: &Context) -> anyhow::Result<Upserted> {
+        let known = match self.find_replaced(wanted, context).await? {
+            Some(known) => known,
+            None => match context.client.send_for_json(&ApiRequest::put(self.object_path).json(wanted)?).await {
+                Ok(object) => return Ok(Upserted { object, is_changed: true }),
+                // The same script may run on several hosts at once, and another one was faster.
+                Err(error) => match self.find_replaced(wanted, context).await {
+                    Ok(Some(known)) => known,
+                    Ok(None) | Err(_) => return Err(error.into()),
+                },
+            },
+        };
+        let object: Value = context.client.send_for_json(&ApiRequest::put(self.path(&known)).json(wanted)?).await?;
+        let is_changed = object["ModifyIndex"] != known["ModifyIndex"];
+        Ok(Upserted { object, is_changed })
+    }
+}
+
+/// An object after it was written.
+pub(crate) struct Upserted {
+    pub(crate) object: Value,
+    pub(crate) is_changed: bool,
 }
 
 /// Warns about each rule whose name looks like a pattern. Such a `deny` protects nothing.

@@ -1,6 +1,6 @@
 //! Access control, as an operator switches it on.
 
-use crate::support::{Cluster, Reply, agents, konsulctl, send_as};
+use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as};
 use serde_json::Value;
 use std::io::Write as _;
 
@@ -70,11 +70,63 @@ fn three_commands_enable_access_control() {
     assert!(with(&root, "acl token list", "").1.contains(accessor));
     assert!(with(&root, &format!("acl token delete {token}"), "").2.contains("this id is the secret of a token"));
     assert_eq!(with(&root, &format!("acl token delete {accessor}"), "").0, 0);
-    let (code, _, why) = with(&root, &format!("acl token delete {accessor}"), "");
-    assert!(code != 0 && why.contains("the token does not exist") && !why.contains("KONSUL_HTTP_TOKEN"), "{why}");
+    let (code, result, _) = with(&root, &format!("acl token delete {accessor}"), "");
+    assert_eq!((code, result), (0, format!("unchanged: no token has the accessor {accessor}")));
     assert!(with(&token, "kv get app/color", "").2.contains("is unknown, or it has expired"));
     assert_eq!(with(&root, "acl disable", "").0, 0);
     assert_eq!(with("", "kv get app/color", "").1, "blue");
+}
+
+/// Returns both outputs of a command, which must succeed.
+#[track_caller]
+fn all_output(node: &Node, line: &str) -> String {
+    let output = konsulctl::run(node, line);
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{line}: {text}");
+    text
+}
+
+fn write_file(cluster: &Cluster, name: &str, content: &str) -> String {
+    let path = cluster.dir.join(name);
+    std::fs::write(&path, content).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn commands_for_access_control_can_run_at_once_and_be_repeated() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let rules = write_file(&cluster, "rules", r#"key_prefix "web/" { policy = "read" }"#);
+    let role = write_file(&cluster, "role", r#"{"Name": "web", "Policies": [{"Name": "web"}]}"#);
+    let secret = write_file(&cluster, "secret", "5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d");
+    let script = [
+        "acl enable".to_owned(),
+        format!("acl policy write web {rules}"),
+        format!("acl role write {role}"),
+        format!("acl token create --role web --for prometheus --ttl 1h --secret-file {secret}"),
+    ];
+    for line in &script {
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| all_output(node, line));
+            }
+        });
+    }
+    let acl_index = || {
+        let policies = send_as(node, "5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d", "GET /v1/acl/token/self", "");
+        policies.header("x-consul-index").unwrap().to_owned()
+    };
+    let before = acl_index();
+    for line in &script {
+        let text = all_output(node, line);
+        assert!(text.contains("unchanged: "), "{line}: {text}");
+    }
+    assert_eq!(acl_index(), before);
+    let other = konsulctl::run_failing(node, &format!("acl token create --management --secret-file {secret}"));
+    assert!(other.contains("SecretID is already in use"), "{other}");
+    assert_eq!(konsulctl::run_ok(node, "acl policy delete gone"), "unchanged: there is no policy gone");
+    konsulctl::run_ok(node, "acl disable");
+    assert_eq!(konsulctl::run_ok(node, "acl disable"), "unchanged: access control is off");
 }
 
 #[test]

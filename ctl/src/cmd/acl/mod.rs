@@ -10,7 +10,7 @@ mod token;
 use crate::cluster::links::fetch_links;
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
-    client::{ApiRequest, Client, path::Path},
+    client::{ApiRequest, Client, ClientError, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     output::{self, yes_no},
@@ -145,10 +145,7 @@ pub(crate) struct PermissionArgs {
 pub(crate) async fn run(acl: AclCommand, context: &Context) -> anyhow::Result<Exit> {
     match acl {
         AclCommand::Enable(args) => enable(&args, context).await,
-        AclCommand::Disable => {
-            let now = set_mode(Mode::Off, None, &context.client).await?;
-            context.output.print_result(&now, || "Every client may do everything.".to_owned())
-        }
+        AclCommand::Disable => disable(context).await,
         AclCommand::Administration { who } => set_administrators(who, context).await,
         AclCommand::Status => context.send_and_print(&ApiRequest::get("/v1/acl/mode"), describe_mode).await,
         AclCommand::Refusals(args) => refusals::run(&args, context).await,
@@ -177,6 +174,15 @@ async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow
     Ok(client.send_for_json(&request).await?)
 }
 
+async fn disable(context: &Context) -> anyhow::Result<Exit> {
+    let before = fetch_mode(context).await?;
+    if before.mode == Mode::Off {
+        return context.output.print_result(&before, || "unchanged: access control is off".to_owned());
+    }
+    let now = set_mode(Mode::Off, None, &context.client).await?;
+    context.output.print_result(&now, || "Every client may do everything.".to_owned())
+}
+
 /// Enables access control in three steps: creates the first token if there is none, grants the permissions of clients without a token,
 /// and sets the mode. The mode comes last, so that access control is enforced only after clients have the permissions that they need.
 async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -186,19 +192,28 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut first_secret = None;
     // Both branches change the mode `off` to `watch`, which refuses no request.
     if !before.bootstrapped {
-        current.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
-        first_secret = Some(create_first_token(before.mode, context).await?.id);
+        match create_first_token(before.mode, context).await {
+            Ok(created) => {
+                current.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
+                first_secret = Some(created.id);
+            }
+            // The same command may run on several hosts at once, and only one of them gets the token.
+            Err(error) => match fetch_mode(context).await {
+                Ok(now) if now.bootstrapped && error_status(&error) == Some(403) => current = now,
+                Ok(_) | Err(_) => return Err(error),
+            },
+        }
     } else if before.mode == Mode::Off && args.anonymous.is_some() {
         current = set_mode(Mode::Watch, None, &context.client).await?;
     }
     let token = first_secret.as_deref().map(HeaderValue::from_str).transpose()?;
     let client = context.client.recreate().with_token(token);
     let has_created_token = first_secret.is_some();
-    match args.anonymous {
+    let changes_anonymous = match args.anonymous {
         Some(anonymous) => grant_anonymous(anonymous, &client).await?,
-        None if has_created_token => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
-        None => {}
-    }
+        None if !before.bootstrapped => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
+        None => false,
+    };
     let changes_key_list = args.key_list.is_some_and(|key_list| key_list != current.key_list);
     // The mode `watch` is set even if it is the current one, because that clears the list of refusals.
     if args.watch || current.mode != wanted || changes_key_list {
@@ -206,7 +221,9 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     }
     let secret = first_secret.unwrap_or_default();
     context.output.print_result(&json!({ "mode": current.mode, "token": secret }), || secret.clone())?;
+    let is_unchanged = current == before && !changes_anonymous;
     let effect = match wanted {
+        Mode::On if is_unchanged => "unchanged: access control is on",
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
              tokens."
@@ -220,6 +237,10 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
+fn error_status(error: &anyhow::Error) -> Option<u16> {
+    error.downcast_ref().and_then(ClientError::status)
+}
+
 /// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
 async fn create_first_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
     let mode = (now == Mode::Off).then(|| Mode::Watch.as_str());
@@ -227,8 +248,8 @@ async fn create_first_token(now: Mode, context: &Context) -> anyhow::Result<Boot
     Ok(context.client.send_for_json(&ApiRequest::put(path)).await?)
 }
 
-/// Sets the permissions of clients without a token.
-async fn grant_anonymous(anonymous: AnonymousAccess, client: &Client) -> anyhow::Result<()> {
+/// Sets the permissions of clients without a token. Returns whether they had others.
+async fn grant_anonymous(anonymous: AnonymousAccess, client: &Client) -> anyhow::Result<bool> {
     let mut links = Vec::new();
     if anonymous == AnonymousAccess::Discovery {
         let policy = json!({ "Name": ANONYMOUS_POLICY, "Rules": ANONYMOUS_RULES,
@@ -237,9 +258,10 @@ async fn grant_anonymous(anonymous: AnonymousAccess, client: &Client) -> anyhow:
         links.push(PolicyOrRoleLink { name: ANONYMOUS_POLICY.to_owned(), ..PolicyOrRoleLink::default() });
     }
     let token = json!({ "Description": "Anonymous Token", "Policies": links });
-    let request = ApiRequest::put(format!("/v1/acl/token/{ANONYMOUS_TOKEN_ID}")).json(&token)?;
-    let _changed: Token = client.send_for_json(&request).await?;
-    Ok(())
+    let path = Path::of_object("/v1/acl/token/", ANONYMOUS_TOKEN_ID);
+    let before: Token = client.get(path.clone()).await?;
+    let after: Token = client.send_for_json(&ApiRequest::put(path).json(&token)?).await?;
+    Ok(after.hash != before.hash)
 }
 
 async fn set_administrators(who: AdminAccessArg, context: &Context) -> anyhow::Result<Exit> {

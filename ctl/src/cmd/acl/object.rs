@@ -1,7 +1,7 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    acl::{AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, ROLE_KIND},
+    acl::{AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, ROLE_KIND, Upserted},
     client::ApiRequest,
     context::Context,
     exit::{Exit, usage_error},
@@ -59,7 +59,8 @@ pub(crate) enum AuthMethodCommand {
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BindingRuleCommand {
     /// Create or replace a binding rule, which grants permissions to logins
-    #[command(after_help = "The file is JSON, as for Consul's binding rules. With an ID it replaces that rule.\n\n\
+    #[command(after_help = "The file is JSON, as for Consul's binding rules. It replaces the rule with its ID, \
+        or else one with the same method, selector, type and name.\n\n\
         Examples:\n  echo '{\"AuthMethod\": \"nomad\", \"BindType\": \"service\", \"BindName\": \"${value.service}\"}' |\n    \
         konsulctl acl rule write -")]
     Write(JsonFileArg),
@@ -128,11 +129,10 @@ pub(super) async fn run_rule_command(rules: BindingRuleCommand, context: &Contex
 
 impl AclObjectKind {
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
-        let request = self.upsert_request(wanted, context).await?;
+        let Upserted { object, is_changed } = self.upsert(wanted, context).await?;
         let (_heading, name_member) = self.columns[0];
-        context
-            .send_and_print(&request, |written: &Value| format!("written: {}", str_field(written, name_member)))
-            .await
+        let result = if is_changed { "written" } else { "unchanged" };
+        context.output.print_result(&object, || format!("{result}: {}", str_field(&object, name_member)))
     }
 
     async fn write_file(&self, JsonFileArg { file }: &JsonFileArg, context: &Context) -> anyhow::Result<Exit> {
@@ -156,7 +156,12 @@ impl AclObjectKind {
 
     pub(super) async fn delete(&self, args: &DeleteObjectArgs, context: &Context) -> anyhow::Result<Exit> {
         let name = &args.object.name;
-        let object = self.read(name, context).await?;
+        let Some(listed) = self.find_summary(&[name], context).await? else {
+            return context
+                .output
+                .print_result(&Value::Null, || format!("unchanged: there is no {} {name}", self.noun));
+        };
+        let object: Value = context.client.get(self.path(&listed)).await?;
         args.confirmation
             .confirm(&format!("Delete the {} {name}? This cannot be undone.", self.noun), context.output)?;
         let _done: bool = context.client.send_for_json(&ApiRequest::delete(self.path(&object))).await?;

@@ -87,9 +87,19 @@ async fn has_rules(name: &str, context: &Context) -> anyhow::Result<bool> {
 
 /// Creates a policy, unless there is one of this name, which an operator may have changed.
 pub(super) async fn create_if_missing(policy: &Value, client: &Client) -> anyhow::Result<()> {
-    let known = POLICY_KIND.list_summaries(client).await?;
-    if !known.iter().any(|known| known["Name"] == policy["Name"]) {
-        let _made: Value = client.send_for_json(&ApiRequest::put(POLICY_KIND.object_path).json(policy)?).await?;
+    if exists(policy, client).await? {
+        return Ok(());
+    }
+    let created: Result<Value, _> = client.send_for_json(&ApiRequest::put(POLICY_KIND.object_path).json(policy)?).await;
+    // The same script may run on several hosts at once.
+    if let Err(error) = created
+        && !exists(policy, client).await.unwrap_or(false)
+    {
+        return Err(error.into());
     }
     Ok(())
+}
+
+async fn exists(policy: &Value, client: &Client) -> anyhow::Result<bool> {
+    Ok(POLICY_KIND.list_summaries(client).await?.iter().any(|known| known["Name"] == policy["Name"]))
 }

@@ -63,7 +63,7 @@ pub(crate) struct CreateTokenArgs {
     /// How long the token is valid, at least 1m [default: until it is deleted]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     ttl: Option<Duration>,
-    /// File with the secret, a UUID that the client already has; `-` reads stdin [default: a new secret]
+    /// File with the secret, a UUID that the client already has; `-` reads stdin. With it, the command can be repeated [default: a new secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<String>,
     /// Description
@@ -135,8 +135,13 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
         "ServiceIdentities": services.collect::<Vec<_>>(),
         "ExpirationTTL": args.ttl.map(duration::to_query_value).unwrap_or_default(),
     });
+    // With a given secret, the server returns the token of an earlier run if it is the same.
+    let before = if args.secret_file.is_some() { fetch_tokens(context).await? } else { Vec::new() };
     let token: Token = context.client.send_for_json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
     context.output.print_result(&token, || token.secret_id.clone())?;
+    if before.iter().any(|known| known.accessor_id == token.accessor_id) {
+        context.output.note("unchanged: this token already exists");
+    }
     context.output.note(&format!("To revoke it: konsulctl acl token delete {}", token.accessor_id));
     Ok(Exit::Done)
 }
@@ -159,23 +164,30 @@ fn token_row(token: &Token) -> Vec<Cell> {
     output::row(&[&token.accessor_id, &allows.join(", "), &expires, &token.description])
 }
 
-async fn list(context: &Context) -> anyhow::Result<Exit> {
-    let mut tokens: Vec<Token> = context.client.get("/v1/acl/tokens").await?;
-    // Lists end up in logs and tickets.
+/// Returns all tokens without their secrets, because lists end up in logs and tickets.
+async fn fetch_tokens(context: &Context) -> anyhow::Result<Vec<Token>> {
+    let mut tokens: Vec<Token> =
+        context.client.get(Path::new("/v1/acl/tokens").with_flag("hide-secrets", true)).await?;
     tokens.iter_mut().for_each(|token| token.secret_id.clear());
+    Ok(tokens)
+}
+
+async fn list(context: &Context) -> anyhow::Result<Exit> {
+    let tokens = fetch_tokens(context).await?;
     context.output.print_result(&tokens, || tokens_table(&tokens))
 }
 
 async fn delete(accessor: &str, confirmation: YesArg, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new(&format!("/v1/acl/token/{accessor}"));
-    // In the API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
-    if let Err(read_error) = context.client.get::<Token>(path.clone()).await {
-        let is_missing = matches!(read_error.status(), Some(403 | 404));
-        if is_missing {
-            // The user may have passed a secret instead of an accessor. Only a deletion reports that mistake, so its error comes first.
+    // The API answers the deletion of a missing token like any other, so the token is read first.
+    match context.client.get::<Token>(path.clone()).await {
+        Ok(_) => {}
+        Err(error) if matches!(error.status(), Some(403 | 404)) => {
+            // Only a deletion reports that the user has passed a secret instead of an accessor, or lacks the permission.
             let _: bool = context.client.send_for_json(&ApiRequest::delete(path)).await?;
+            return context.output.print_result(&false, || format!("unchanged: no token has the accessor {accessor}"));
         }
-        return Err(read_error.into());
+        Err(error) => return Err(error.into()),
     }
     confirmation.confirm(&format!("Delete the token {accessor}? Its clients lose access at once."), context.output)?;
     context.send_and_print(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await

@@ -9,7 +9,7 @@ use super::view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NA
 use crate::fields::{Encode, encoded, variants};
 use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_written};
-use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
+use crate::rows::{self, PutEffect, Row, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS,
     ACL_TOKENS, SM, sm,
@@ -107,6 +107,21 @@ impl AclWrite<'_> {
 }
 
 impl View {
+    /// Returns the modify index of the object that a change would write, if the object already has that content.
+    pub fn index_if_unchanged_by(&self, change: &AclWrite<'_>) -> Result<Option<Index>, StateError> {
+        fn index_if_equal<T: PartialEq>(row: Option<Row<T>>, wanted: &T) -> Option<Index> {
+            row.filter(|row| row.value == *wanted).map(|row| row.modify_index)
+        }
+        Ok(match change {
+            AclWrite::Policy(policy) => index_if_equal(self.acl_policy(&policy.id)?, policy),
+            AclWrite::Role(role) => index_if_equal(self.acl_role(&role.id)?, role),
+            AclWrite::Token(token) => index_if_equal(self.acl_token(&token.accessor)?, token),
+            AclWrite::AuthMethod(method) => index_if_equal(self.acl_auth_method(method.name)?, method),
+            AclWrite::BindingRule(binding) => index_if_equal(self.acl_binding_rule(&binding.id)?, binding),
+            _writes_no_object => None,
+        })
+    }
+
     /// Returns what a check of permissions in this view depends on. `token`: the accessor of the client's token. `change`: the checked
     /// command, if it changes access control.
     pub fn permission_basis(

@@ -33,7 +33,7 @@ pub(super) fn acl_commands(ctl: &Ctl, node: SocketAddr, as_administrator: &str) 
     ctl.run_failing(node, &format!("acl can key:write payroll {as_administrator}"));
     *ctl.token.borrow_mut() = root;
     ctl.run_ok(node, &format!("acl token delete {accessor}"));
-    assert!(ctl.run_failing(node, &format!("acl token delete {accessor}")).contains("403"));
+    assert!(ctl.run_ok(node, &format!("acl token delete {accessor}")).starts_with("unchanged"));
     logins(ctl, node);
     filtered_lists(ctl, node);
     apply_directory(ctl, node);

@@ -327,7 +327,8 @@ impl WriteKind {
     }
 }
 
-/// Proposes the change if the client may manage access control and `target_exists` finds the object to change. Returns the index of the change.
+/// Proposes the change if the client may manage access control and `target_exists` finds the object to change. Returns the index of the
+/// object's last change. A repeated write enters neither the log nor the audit.
 async fn propose_change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -335,6 +336,10 @@ async fn propose_change(
     description: String,
     target_exists: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
+    let unchanged_since = context.view(Consistency::Strong).await?.index_if_unchanged_by(write)?;
+    if let Some(index) = unchanged_since {
+        return Ok(index);
+    }
     let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, description);
     let allows = |guard: &AclGuard, view: &View| {
         guard.require_acl_permission(Level::Write)?;

@@ -280,7 +280,39 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !method.is_empty() && current_view_if_enabled(context).await?.acl_auth_method(&method)?.is_none() {
         method.clear();
     }
-    create_token(context, request, &wanted, method).await
+    if let Some(token) = find_equal_token(context, &wanted).await? {
+        return Ok(secret_response(request, &token));
+    }
+    match create_token(context, request, &wanted, method).await {
+        Ok(response) => Ok(response),
+        // Another client may have sent the same request at the same time.
+        Err(error) => match find_equal_token(context, &wanted).await {
+            Ok(Some(token)) => Ok(secret_response(request, &token)),
+            Ok(None) | Err(_) => Err(error),
+        },
+    }
+}
+
+/// Returns the valid token that an equal request with the same secret has created, so that scripts can repeat such a request.
+async fn find_equal_token(context: &MemberContext, wanted: &Wanted) -> Result<Option<Token>, ApiError> {
+    if wanted.secret.is_empty() || !wanted.id.is_empty() {
+        return Ok(None);
+    }
+    let view = current_view_if_enabled(context).await?;
+    let secret_hash = permissions::hash_secret(wanted.secret.as_bytes());
+    let Some(accessor) = view.acl_accessor_of_secret(&secret_hash)? else { return Ok(None) };
+    let Some((token, stored)) = find(&view, accessor)? else { return Ok(None) };
+    let policies = links::links_from_ids::<Policy>(&view, &links::resolve_ids::<Policy>(&view, &wanted.policies)?)?;
+    let roles = links::links_from_ids::<Role>(&view, &links::resolve_ids::<Role>(&view, &wanted.roles)?)?;
+    let is_valid = stored.expires_ms == 0 || context.host.clock.wall().as_millis() < stored.expires_ms;
+    let is_equal = token.description == wanted.description
+        && token.policies == policies
+        && token.roles == roles
+        && token.service_identities == wanted.services
+        && token.node_identities == wanted.nodes
+        && token.local == wanted.local
+        && expiration_ms(wanted.expiry, stored.created_ms)? == stored.expires_ms;
+    Ok((is_valid && is_equal).then(|| Token { secret_id: wanted.secret.clone(), ..token }))
 }
 
 async fn create_token(
