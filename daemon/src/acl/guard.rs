@@ -253,6 +253,16 @@ impl AclGuard {
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
+    /// Checks whether the client may write every key that these permissions may write.
+    pub fn require_key_writes_of(&self, other: &Permissions) -> Result<(), Denied> {
+        let Some(Enforcement { token, .. }) = &self.0 else { return Ok(()) };
+        match token.permissions.missing_key_write(other) {
+            None => Ok(()),
+            Some(Rule { name, is_prefix: true, .. }) => self.require_delete_tree(name.as_bytes()),
+            Some(Rule { name, is_prefix: false, .. }) => self.require(Resource::Key, name.as_bytes(), Level::Write),
+        }
+    }
+
     /// Checks whether the client may list the keys with this prefix. A link that shares none of these keys, such as a new link, causes a
     /// refusal, because watchers would take an empty list for a deletion.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {

@@ -98,12 +98,16 @@ impl HistoryState {
         self.keep_old_values = by.keep_history;
     }
 
+    /// Returns the author of the current command.
+    pub(crate) fn current_author(&self) -> Author<'_> {
+        Author::get(&mut Reader::new(&self.author), "author").expect("this type has encoded the author")
+    }
+
     /// Whether the current command is that of a client, other than an administrator on the admin socket.
     pub(crate) fn is_author_ordinary_client(&self) -> bool {
-        let author = Author::get(&mut Reader::new(&self.author), "author");
         matches!(
-            author,
-            Ok(Author::Token(_) | Author::AnonymousViaNode(_) | Author::Person { is_administrator: false, .. })
+            self.current_author(),
+            Author::Token(_) | Author::AnonymousViaNode(_) | Author::Person { is_administrator: false, .. }
         )
     }
 

@@ -106,7 +106,7 @@ pub use restore::{ActiveRestore, EndSessionsAndRestore, Restore, StagedEntry, St
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::{KEY_BYTES_MAX, TableName};
-pub use session::{ExpireSessions, Session, SessionBehavior, SessionWrite};
+pub use session::{ExpireSessions, Session, SessionBehavior, SessionCreator, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
 pub use stream_hash::StreamHash;

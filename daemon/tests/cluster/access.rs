@@ -1,7 +1,7 @@
 //! Access control, as an operator switches it on.
 
 use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::io::Write as _;
 
 fn expect_ok(reply: &Reply) -> Value {
@@ -200,4 +200,42 @@ fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token()
         }
         assert_eq!(statuses(""), [status; 2]);
     }
+}
+
+/// Creates a token with a policy of its own, and returns its secret.
+fn token_with_rules(node: &Node, root: &str, name: &str, rules: &str) -> String {
+    expect_ok(&send_as(node, root, "PUT /v1/acl/policy", &json!({ "Name": name, "Rules": rules }).to_string()));
+    konsulctl::run_ok(node, &format!("acl token create --policy {name}"))
+}
+
+#[test]
+fn a_session_is_ended_only_by_its_creator_or_a_token_that_may_write_its_keys() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let session = |token: &str, key: Option<&str>| {
+        let id = expect_ok(&send_as(node, token, "PUT /v1/session/create", ""))["ID"].as_str().unwrap().to_owned();
+        if let Some(key) = key {
+            assert_eq!(expect_ok(&send_as(node, token, &format!("PUT /v1/kv/{key}?acquire={id}"), "")), true);
+        }
+        id
+    };
+    let end = |token: &str, id: &str| send_as(node, token, &format!("PUT /v1/session/destroy/{id}"), "");
+    let without_creator = session("", Some("pg/old"));
+    let root = konsulctl::run_ok(node, "acl enable");
+    let token = |name: &str, prefix: &str| {
+        let rules = format!(r#"key_prefix "{prefix}" {{ policy = "write" }} session_prefix "" {{ policy = "write" }}"#);
+        token_with_rules(node, &root, name, &rules)
+    };
+    let [database, successor, job] =
+        [("database", "pg/"), ("successor", "pg/"), ("job", "jobs/")].map(|(name, prefix)| token(name, prefix));
+    for id in [without_creator, session(&database, Some("pg/leader")), session(&database, None)] {
+        let refused = end(&job, &id);
+        assert!(refused.status == 403 && !refused.to_string().contains("pg/"), "{refused}");
+        expect_ok(&end(&successor, &id));
+    }
+    // The creator needs no permission for a key that another client has locked with its session.
+    let id = session(&job, None);
+    expect_ok(&send_as(node, &root, &format!("PUT /v1/kv/other?acquire={id}"), ""));
+    expect_ok(&end(&job, &id));
+    assert_eq!(expect_ok(&send_as(node, &root, "GET /v1/session/list", "")), json!([]));
 }

@@ -133,6 +133,20 @@ impl Permissions {
         self.levels_under_prefix(resource, b"").any(|level| level == Level::Write)
     }
 
+    /// Returns a rule for keys that `other` may write and these permissions may not; `None`: they may write all that `other` may.
+    pub fn missing_key_write(&self, other: &Permissions) -> Option<Rule> {
+        let may_write = |side: &Permissions, rule: &Rule| {
+            let name = rule.name.as_bytes();
+            let level =
+                if rule.is_prefix { side.prefix_level(Resource::Key, name) } else { side.level(Resource::Key, name) };
+            level == Some(Level::Write)
+        };
+        // A level changes only at the name of a rule.
+        let mut rules = other.rules().into_iter().chain(self.rules()).filter(|rule| rule.resource == Resource::Key);
+        let missing = rules.find(|rule| may_write(other, rule) && !may_write(self, rule))?;
+        Some(Rule { level: Level::Write, ..missing })
+    }
+
     /// Whether all keys under a prefix may be deleted by one command.
     pub fn allows_deleting_tree(&self, prefix: &[u8]) -> bool {
         self.allows_tree(Resource::Key, prefix, Level::Write)
@@ -316,6 +330,22 @@ mod tests {
             for (prefix, expected) in *requests {
                 assert_eq!(permissions.allows_deleting_tree(prefix.as_bytes()), *expected, "row {row}: {prefix}");
             }
+        }
+    }
+
+    #[test]
+    fn a_key_that_only_the_other_side_may_write_is_found() {
+        let table: [(&[&str], &[&str], Option<&str>); 6] = [
+            (&["kp a write"], &["kp a write", "kp b read"], None),
+            (&["kp  write"], &["kp a write", "k b write"], None),
+            (&["kp a write", "k ab deny"], &["kp a write", "k ab read"], None),
+            (&["k a write"], &["kp a write"], Some("a")),
+            (&["kp a write", "kp ab read"], &["kp a write"], Some("ab")),
+            (&["kp a read"], &["k ab write"], Some("ab")),
+        ];
+        for (own, other, expected) in table {
+            let missing = parse_key_rules(own).missing_key_write(&parse_key_rules(other));
+            assert_eq!(missing.map(|rule| rule.name).as_deref(), expected, "{own:?} {other:?}");
         }
     }
 

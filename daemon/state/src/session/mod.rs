@@ -7,7 +7,7 @@ mod end;
 mod record;
 
 pub(crate) use end::{end, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
-pub use record::{Session, SessionBehavior};
+pub use record::{Session, SessionBehavior, SessionCreator};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};
@@ -19,6 +19,7 @@ use crate::proposal::{
 };
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{CHECKS, KEYS_BY_SESSION, NODES, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE};
+use crate::version::{self, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{Entry, Index, NotApplied, Outcome, Proposal, StateError, View};
 
@@ -126,7 +127,9 @@ fn create(w: &mut Writes<'_>, index: Index, session: &Session<'_>) -> Result<Out
             return Ok(Outcome::Refused(format!("Check '{id}' is in critical state")));
         }
     }
-    rows::put(w, index, SESSIONS, &session.id, session)?;
+    let keeps_creator = version::current(w)? >= VERSION_OF_SAFE_DEFAULTS;
+    let creator = if keeps_creator { w.history.current_author().into() } else { SessionCreator::Unknown };
+    rows::put(w, index, SESSIONS, &session.id, &Session { creator, ..session.clone() })?;
     w.put(SESSIONS_BY_NODE, &dependency_key(&[session.node], session.id), &[])?;
     for check in checks {
         w.put(SESSIONS_BY_CHECK, &dependency_key(&[session.node, check], session.id), &[])?;

@@ -1,5 +1,6 @@
 //! The record of a session.
 
+use crate::author::Author;
 use crate::fields::{fields, variants};
 
 /// The effect of a session's end on the keys that it holds.
@@ -24,6 +25,34 @@ impl SessionBehavior {
 
 variants!(SessionBehavior { 1 => Release, 2 => Delete });
 
+/// The client that created a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SessionCreator {
+    /// The client had no token, or the session is older than cluster version 8.
+    #[default]
+    Unknown,
+    /// The holder of a token, by accessor.
+    Token([u8; 16]),
+    /// An administrator on the admin socket of a member.
+    Administrator,
+}
+
+variants!(SessionCreator { 0 => Unknown, 1 => Token(accessor), 2 => Administrator });
+
+impl From<Author<'_>> for SessionCreator {
+    fn from(author: Author<'_>) -> SessionCreator {
+        match author {
+            Author::UnixUser(_) | Author::Person { is_administrator: true, .. } => SessionCreator::Administrator,
+            Author::Token(accessor) | Author::Person { accessor: Some(accessor), .. } => {
+                SessionCreator::Token(accessor)
+            }
+            Author::Unknown | Author::AnonymousViaNode(_) | Author::Restore | Author::Person { accessor: None, .. } => {
+                SessionCreator::Unknown
+            }
+        }
+    }
+}
+
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Session<'a> {
@@ -45,6 +74,8 @@ pub struct Session<'a> {
     pub checks: Vec<&'a str>,
     /// The checks of the host that the session depends on.
     pub node_checks: Vec<&'a str>,
+    /// The client that created the session. The state machine takes it from the author of the command, which leaves it unknown.
+    pub creator: SessionCreator,
     /// The checks of services that the session depends on, as (id, namespace); `None`: the client gave none.
     pub service_checks: Option<Vec<(&'a str, &'a str)>>,
 }
@@ -58,5 +89,5 @@ impl<'a> Session<'a> {
 }
 
 fields!(Session<'a> {
-    id, name, node, lock_delay_ns, behavior, ttl, ttl_ms, checks, node_checks, service_checks
+    id, name, node, lock_delay_ns, behavior, ttl, ttl_ms, checks, node_checks, creator = 0x80, service_checks
 });

@@ -2,9 +2,11 @@
 
 use crate::common::TestStore;
 use konsul_state::{
-    AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command,
-    EnableAcl, FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT_POLICY_ID, NodeIdentity, Outcome, Proposal,
-    ResolvedToken, Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group,
+    AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite,
+    Attribution, Author, CatalogWrite, Command, EnableAcl, FormCluster, Identities, Index, KvWrite, Level,
+    MANAGEMENT_POLICY_ID, Node, NodeIdentity, Outcome, Proposal, Registration, ResolvedToken, Resource,
+    ServiceIdentity, Session, SessionCreator, SessionWrite, VERSION_OF_KEY_SWITCH, VERSION_OF_SAFE_DEFAULTS,
+    VERSION_OF_SESSIONS, divide_group,
 };
 use std::cell::Cell;
 
@@ -16,8 +18,12 @@ struct Log {
 
 impl Log {
     fn new() -> Log {
+        Log::at_version(VERSION_OF_SESSIONS)
+    }
+
+    fn at_version(version: u32) -> Log {
         let log = Log { store: TestStore::new(), index: Cell::new(0) };
-        log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
+        log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
         log
     }
 
@@ -326,4 +332,25 @@ fn deleting_expired_tokens_does_not_count_as_a_revocation() {
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [true, false, true]);
     assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpiredTokens(100))), Outcome::Written(false));
     assert_eq!(taken(), known);
+}
+
+#[test]
+fn a_session_names_its_creator_since_version_8() {
+    for (version, author, expected) in [
+        (VERSION_OF_KEY_SWITCH, Author::Token([1; 16]), SessionCreator::Unknown),
+        (VERSION_OF_SAFE_DEFAULTS, Author::Token([1; 16]), SessionCreator::Token([1; 16])),
+        (VERSION_OF_SAFE_DEFAULTS, Author::UnixUser(0), SessionCreator::Administrator),
+        (VERSION_OF_SAFE_DEFAULTS, Author::AnonymousViaNode("n1"), SessionCreator::Unknown),
+    ] {
+        let log = Log::at_version(version);
+        let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
+        log.apply(&Command::Catalog(CatalogWrite::Register(Registration { node, ..Registration::default() })));
+        let proposal = &SessionWrite::Create(Session { id: [5; 16], node: "n1", ..Session::default() });
+        let attribution = Some(Attribution { author, ..Attribution::default() });
+        let mut command = Vec::new();
+        AclChecked { known_revocation_index: Index::ZERO, basis: None, attribution, proposal }.encode(&mut command);
+        log.apply(&Command::decode(&command).unwrap());
+        let view = log.store.store.view().unwrap();
+        assert_eq!(view.session([5; 16]).unwrap().unwrap().value.creator, expected, "{version} {author:?}");
+    }
 }

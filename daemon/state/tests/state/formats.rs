@@ -285,6 +285,7 @@ fn session() -> Session<'static> {
         checks: vec!["web"],
         node_checks: vec!["serfHealth"],
         service_checks: Some(vec![("service:web", "")]),
+        ..Session::default()
     }
 }
 

@@ -524,6 +524,11 @@ def hidden_in_txn(d: Difference) -> object:
     return is_read and (statuses(d) == (409, 200) or d.where.endswith("#elements") and len(d.in_konsul) < len(d.in_consul))
 
 
+@known("only its creator", page="access-control.md", changes_state=True)
+def session_of_other(d: Difference) -> object:
+    return asks(d, "session/destroy/") and statuses(d) == (200, 403) and re.search("can end it|'key:write'", texts(d)[1])
+
+
 @known("the stored service", changes_state=True)
 def check_in_txn(d: Difference) -> object:
     return asks(d, "txn") and statuses(d) == (409, 200) and "Permission denied" in d.in_consul and after(d, '"Check": .*"ServiceID": "[^"]')

@@ -5,7 +5,7 @@ use crate::go_format::json::{Kind, Value};
 use crate::go_format::object::{
     self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, read_default_scope_name,
 };
-use konsul_state::{SERF_HEALTH, Session, SessionBehavior};
+use konsul_state::{SERF_HEALTH, Session, SessionBehavior, SessionCreator};
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -135,6 +135,7 @@ impl NewSession {
             ttl_ms: parse_ttl_ms(&self.ttl, ttl_min)?,
             checks: borrow_strings(&self.checks),
             node_checks: borrow_strings(&self.node_checks),
+            creator: SessionCreator::Unknown,
             service_checks: of_services
                 .map(|all| all.iter().map(|check| (check.id.as_str(), check.namespace.as_str())).collect()),
         })

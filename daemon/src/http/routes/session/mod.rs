@@ -1,6 +1,7 @@
 //! `/v1/session/*`: sessions, which hold locks on keys.
 
 mod create;
+mod end;
 pub(crate) mod id;
 mod query;
 
@@ -116,15 +117,31 @@ async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult
         return Err(ApiError::bad_request("Invalid session: remove the quotes or other characters around its id"));
     }
     let id = id::parse_in_path(given);
-    let may_end =
-        |guard: &AclGuard, view: &View| authorize_write_by_id(guard, view.session(id)?.map(|row| row.value.node));
+    let may_end = |guard: &AclGuard, view: &View| {
+        let session = view.session(id)?.map(|row| row.value);
+        authorize_write_by_id(guard, session.as_ref().map(|session| session.node))?;
+        session.map_or(Ok(()), |session| end::authorize(&context.cluster.acl, guard, view, &session))
+    };
     if context.target_exists(request, |view| Ok(view.session(id)?.is_some())).await? {
+        if depends_on_held_keys(context, request, id)? {
+            // This node may not know yet which keys the session has locked.
+            drop(context.view(Consistency::Strong).await?);
+        }
         context.client_proposer(request).propose(&SessionWrite::End { id, is_expired: false }, may_end).await?;
     } else {
         // The permission is still checked, so that the response does not reveal whether a hidden session exists.
         authorize_write_by_id(&context.acl_guard(request)?, None)?;
     }
     Ok(request.respond_encoded_json(b"true".to_vec()))
+}
+
+/// Returns whether the keys of a session decide if the client may end it.
+fn depends_on_held_keys(context: &MemberContext, request: &ApiRequest<'_>, id: [u8; 16]) -> Result<bool, ApiError> {
+    let view = context.cluster.consensus.state().view()?;
+    // This node may not know the token yet.
+    let Ok(guard) = context.cluster.acl.guard_for(&request.caller, &view) else { return Ok(true) };
+    let session = view.session(id)?;
+    Ok(session.is_some_and(|row| !end::is_creator_or_unrestricted(&guard, &row.value)))
 }
 
 /// Renews a session and returns it.
