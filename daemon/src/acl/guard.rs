@@ -263,17 +263,23 @@ impl AclGuard {
         }
     }
 
-    /// Checks whether the client may list the keys with this prefix. A link that shares none of these keys, such as a new link, causes a
-    /// refusal, because watchers would take an empty list for a deletion.
+    /// Checks whether the client may read any key with this prefix. If not, an empty list would look like a deletion of them all.
+    pub fn require_any_key_under(&self, prefix: &[u8]) -> Result<(), Denied> {
+        let missing = || MissingPermission::for_prefix(Resource::Key, prefix, Level::Read);
+        self.authorize(|permissions| permissions.may_read_any_under(Resource::Key, prefix), missing)
+    }
+
+    /// Checks whether the client may list the keys with this prefix.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {
+        // If a link shares none of these keys, no permission of the token would help.
         if let Some(Enforcement { link_policy: Some(policy), .. }) = &self.0
             && !policy.permissions.may_read_any_under(Resource::Key, prefix)
         {
-            let missing = MissingPermission::for_prefix(Resource::Key, prefix, Level::Read);
-            return Err(Denied { accessor: policy.accessor, missing });
+            return self.require_any_key_under(prefix);
         }
         let missing = || MissingPermission::for_prefix(Resource::Key, prefix, Level::List);
-        self.authorize(|permissions| permissions.allows_listing(prefix), missing)
+        self.authorize(|permissions| permissions.allows_listing(prefix), missing)?;
+        self.require_any_key_under(prefix)
     }
 
     /// Returns whether a list of keys with this prefix can contain anything that the client may see.

@@ -239,3 +239,25 @@ fn a_session_is_ended_only_by_its_creator_or_a_token_that_may_write_its_keys() {
     expect_ok(&end(&job, &id));
     assert_eq!(expect_ok(&send_as(node, &root, "GET /v1/session/list", "")), json!([]));
 }
+
+#[test]
+fn a_list_is_refused_if_the_token_can_read_nothing_under_its_prefix() {
+    let cluster = agents::agents(1, 1);
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    let root = konsulctl::run_ok(server, "acl enable");
+    konsulctl::run_ok(server, "kv put app/color blue");
+    konsulctl::run_ok(server, "kv put db/password x");
+    let token = token_with_rules(server, &root, "color", r#"key "app/color" { policy = "read" }"#);
+    for host in [server, agent] {
+        for list in ["kv/P?recurse", "kv/P?keys", "kv/P?recurse&stale", "cluster/keys/P", "cluster/history/P?recurse"] {
+            let status =
+                |prefix: &str| send_as(host, &token, &format!("GET /v1/{}", list.replace('P', prefix)), "").status;
+            assert_eq!(["", "app/", "db/", "missing/"].map(status), [200, 200, 403, 403], "{list}");
+        }
+        let tree = |prefix: &str| json!([{ "KV": { "Verb": "get-tree", "Key": prefix } }]).to_string();
+        assert_eq!(
+            ["app/", "db/"].map(|prefix| send_as(host, &token, "PUT /v1/txn", &tree(prefix)).status),
+            [200, 409]
+        );
+    }
+}

@@ -38,13 +38,13 @@ export async function sign_in(cluster, browser) {
   await first.page.getByLabel('Token').waitFor();
   await first.text('Access control is in watch mode');
   await cluster.ctl(['acl', 'enable']);
+  // The browser reports the status 403 of the list, and of the wrong token.
+  first.mayFail = true;
   await first.click('Keys', 'link');
-  await first.heading('No permission to see these keys');
+  await first.heading('Permission denied');
   await cluster.ctl(['acl', 'policy', 'write', 'reader', '-'], RULES);
   const token = await cluster.ctl(['acl', 'token', 'create', '--policy', 'reader', '--description', 'team-shop']);
   await first.click('Access', 'link');
-  // The browser reports the status 403 of the wrong token.
-  first.mayFail = true;
   await first.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
   await first.click('Sign in');
   await first.text('This token is unknown or has expired');

@@ -17,7 +17,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{HeaderMap, Method, Request, StatusCode, client::conn::http1::SendRequest, header::HOST};
-use konsul_api::headers::TOKEN;
+use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
 use serde_json::Value;
 use std::{
     collections::HashMap,
@@ -84,7 +84,10 @@ impl HttpProbe {
     ) -> anyhow::Result<ResponseSummary> {
         // A missing key is a matter of the data, which clients change. A refusal is not.
         let is_absent = status == StatusCode::NOT_FOUND && matches!(self, Self::Key(_) | Self::Prefix(_));
-        if status != StatusCode::OK && !is_absent {
+        // Where a client may read no key, Consul returns an empty list, and Konsul this refusal.
+        let missing = headers.get(MISSING_PERMISSION).map(|value| value.as_bytes()).unwrap_or_default();
+        let is_empty_list = matches!(self, Self::Prefix(_)) && missing.starts_with(b"key_prefix:read");
+        if status != StatusCode::OK && !is_absent && !is_empty_list {
             return Ok(ResponseSummary::with_status(format!("status {}", status.as_u16())));
         }
         let mut summary = ResponseSummary::with_status("served");

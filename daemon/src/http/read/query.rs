@@ -265,8 +265,6 @@ pub(crate) enum LargeRead {
         document: ListDocument,
         /// Whether an empty list is a 404.
         is_absent_if_empty: bool,
-        /// Whether the client may see none of the entries.
-        is_hidden_by_acls: bool,
     },
 }
 

@@ -56,7 +56,6 @@ struct ListInProgress {
     index: ListIndexScan,
     document: ListDocument,
     is_absent_if_empty: bool,
-    is_hidden_by_acls: bool,
 }
 
 impl LargeQueryReader {
@@ -130,12 +129,6 @@ impl IncrementalRead {
                 FirstStepOutcome::ListStarted(list) => list,
             },
         };
-        if list.is_hidden_by_acls && list.is_absent_if_empty {
-            // Uses the index of a prefix without keys.
-            let (_, index) = list.view.kv_get(b"")?;
-            let response = QueryResponse::FilteredByAcls(Box::new(QueryResponse::Absent));
-            return Ok(Some(FinishedRead { state_index: list.state_index, index, response }));
-        }
         let Some(index) = list.index.step(&list.view, RECORDS_PER_STEP)? else {
             self.list_in_progress = Some(list);
             return Ok(None);
@@ -166,14 +159,13 @@ impl IncrementalRead {
                 self.reader.store_in_cache(&self.query, stamp, &response);
                 FirstStepOutcome::Finished(FinishedRead { state_index, index, response })
             }
-            LargeRead::List { index, document, is_absent_if_empty, is_hidden_by_acls } => {
+            LargeRead::List { index, document, is_absent_if_empty } => {
                 FirstStepOutcome::ListStarted(Box::new(ListInProgress {
                     view,
                     state_index,
                     index,
                     document,
                     is_absent_if_empty,
-                    is_hidden_by_acls,
                 }))
             }
         })

@@ -502,6 +502,17 @@ def shortened_key(d: Difference) -> object:
     return is_list and asks(d, "kv/.*separator=") and d.request.token != "root"
 
 
+@known("are all denied", page="access-control.md")
+def denied_list(d: Difference) -> object:
+    is_empty = d.consul.status == 404 or d.consul.body == []
+    return asks(d, "kv/") and is_empty and d.konsul.status == 403 and "'key:read' on the prefix" in texts(d)[1]
+
+
+@known("are all denied", page="access-control.md", changes_state=True)
+def denied_tree(d: Difference) -> object:
+    return asks(d, "txn") and after(d, '"Verb": "get-tree"') and "'key:read' on the prefix" in texts(d)[1]
+
+
 @known("a deleted policy or role")
 def deleted_link(d: Difference) -> object:
     link = re.match(r"acl/\w+\?(policy|role)=(<\w+>)", d.request.path)

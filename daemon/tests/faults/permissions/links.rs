@@ -78,9 +78,10 @@ impl Sites<'_> {
             (READ_KEYS.to_owned(), Allowed { keys: Keys::Read, ..NOTHING }),
             (format!("{DEFAULT_LINK_POLICY}{WRITE_KEYS}"), EVERYTHING),
         ];
+        let (unrestricted, _) = tokens.iter().find(|(_, allowed)| allowed.keys == Keys::Write).unwrap();
         for (policy, of_link) in policies {
             self.dc2.set_link_policy("dc1", &policy);
-            let list = send_as(self.dc1.server(), &tokens[0].0, "GET /v1/kv/hush/?recurse&dc=dc2", "");
+            let list = send_as(self.dc1.server(), unrestricted, "GET /v1/kv/hush/?recurse&dc=dc2", "");
             assert_eq!(list.status == 403, of_link.keys == Keys::Hidden, "a list that the link does not share: {list}");
             for (number, (token, of_token)) in tokens.iter().enumerate() {
                 let allowed =

@@ -53,7 +53,9 @@ fn a_client_sees_no_difference_between_hidden_and_missing_names() {
     let (node, root) = (guarded.node(), guarded.root.as_str());
     guarded.root_request("PUT /v1/kv/payroll/salaries", &json!(1));
     guarded.root_request("PUT /v1/kv/app/color", &json!(1));
-    let token = guarded.token(&[r#"key_prefix "app/" { policy = "write" }"#]).secret_id;
+    // Without a readable key under its prefix, a list is refused.
+    let readable = r#"key "payroll/s1" { policy = "read" } key "payroll/x1" { policy = "read" }"#;
+    let token = guarded.token(&[r#"key_prefix "app/" { policy = "write" }"#, readable]).secret_id;
     let seen = |line: &str, body: &str| {
         let reply = send_as(node, &token, line, body);
         (reply.status, reply.header("x-consul-index").map(str::to_owned), reply.text())

@@ -54,7 +54,7 @@ const KEY_CASES: &[Row] = &[
     (
         14,
         &["kp zzz read"],
-        &[("GET kv/app/?recurse", "", 404, "="), ("GET kv/app/?keys", "", 404, "="), ("GET kv/?keys", "", 200, "=[]")],
+        &[("GET kv/app/?recurse", "", 403, ""), ("GET kv/app/?keys", "", 403, ""), ("GET kv/?keys", "", 200, "=[]")],
     ),
     (
         15,

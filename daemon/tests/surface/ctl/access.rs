@@ -73,17 +73,18 @@ fn filtered_lists(ctl: &Ctl, node: SocketAddr) {
     let made = ctl.json(node, "acl token create --policy part");
     made["SecretID"].as_str().unwrap().clone_into(&mut ctl.token.borrow_mut());
     assert_eq!(count(&ctl.run_ok(node, "kv export app/")), 1);
-    for line in
-        ["kv export", "kv watch --prefix other/", "watch nodes --once -- true", "watch prefix other/ --once -- true"]
-    {
+    for line in ["kv export", "watch nodes --once -- true"] {
         assert!(ctl.run_failing(node, line).contains("may not read"), "{line}");
+    }
+    for line in ["kv list other/", "kv watch --prefix other/", "watch prefix other/ --once -- true"] {
+        assert!(ctl.run_failing(node, line).contains("lacks permission"), "{line}");
     }
     assert!(ctl.run_failing(node, &format!("services import http://{node}")).contains("may not read"));
     assert_eq!(count(&ctl.run_ok(node, "kv export --partial")), 1);
     assert!(ctl.run_ok(node, "services").contains("consul") && ctl.run_ok(node, "services list").contains("consul"));
     assert_eq!(ctl.run_ok(node, "nodes"), "no nodes\n");
     ctl.token.borrow_mut().clear();
-    assert!(ctl.run_failing(node, "kv export").contains("may not read"));
+    assert!(ctl.run_failing(node, "kv export").contains("lacks permission"));
     assert_eq!(ctl.run_ok(node, "services"), "no services\n");
     let (code, status) = ctl.with_stdin(node, "status", "");
     assert!(code == Some(1) && status.contains("You lack permission to see services"), "{code:?}: {status}");

@@ -166,7 +166,7 @@ impl HistoryQuery {
                 changes.iter().map(|change| to_api(view, change, bytes_max)).collect::<Result<_, _>>()?
             }
         };
-        let why_not = self.exclusion_reason(view, guard)?;
+        let why_not = self.exclusion_reason(view)?;
         let history = History { enabled: why_not.is_none(), why_not, changes };
         QueryResponse::serialized(&history, self.pretty, limits)
     }
@@ -210,18 +210,14 @@ impl HistoryQuery {
         if list.is_grouped { Ok(groups.to_api(view)?) } else { Ok(changes) }
     }
 
-    /// Returns why old values of this key, or under this prefix, are not kept. `None`: they are kept, or the reason is hidden.
-    fn exclusion_reason(&self, view: &View, guard: &AclGuard) -> Result<Option<String>, StateError> {
+    /// Returns why old values of this key, or under this prefix, are not kept. `None`: they are kept.
+    fn exclusion_reason(&self, view: &View) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
             let why = "the history begins with cluster version 4: install the same version on every node, then run \
                        `konsulctl upgrade finalize`";
             return Ok(Some(why.to_owned()));
         }
         let is_tree = self.list_range.is_some();
-        // An exclusion would reveal the location of secrets to a client that may read no key here.
-        if is_tree && !guard.may_list(&self.path) {
-            return Ok(None);
-        }
         let Some(path) = view.kv_history_exclusion(&self.path, is_tree)? else { return Ok(None) };
         let excluded = if path.is_empty() { "all keys".to_owned() } else { quoted(path) };
         Ok(Some(format!("a client excluded {excluded} (`konsulctl kv forget --always`)")))
@@ -307,15 +303,17 @@ mod tests {
             let list_range = Some(ListRange { limit: 9, before_change: None, since_ms: 0, is_grouped: false });
             let query =
                 HistoryQuery { path: path.as_bytes().into(), list_range, wants_full_values: false, pretty: false };
-            (format!("{:?}", query.response(&view, &guard, &limits).unwrap()), guard.has_filtered_results())
+            query.authorize(&guard).ok()?;
+            Some((format!("{:?}", query.response(&view, &guard, &limits).unwrap()), guard.has_filtered_results()))
         };
-        let nothing = seen("app/", "none/");
-        assert!(nothing.1 && nothing.0.contains("true"), "{nothing:?}");
-        for hidden in ["payroll/", "payroll/s", "vault/", "vault/a"] {
-            assert_eq!(seen("app/", hidden), nothing, "{hidden}");
+        for hidden in ["none/", "payroll/", "vault/", "vault/a"] {
+            assert_eq!(seen("app/", hidden), None, "{hidden}");
         }
-        let (own, is_shortened) = seen("app/", "app/");
+        let nothing = seen("none/own/", "none/").unwrap();
+        assert!(nothing.1 && nothing.0.contains("true"), "{nothing:?}");
+        assert_eq!(seen("payroll/own/", "payroll/").unwrap(), nothing);
+        let (own, is_shortened) = seen("app/", "app/").unwrap();
         assert!(own.contains("app/color") && !is_shortened, "{own}");
-        assert!(seen("vault/a/", "vault/").0.contains("a client excluded"));
+        assert!(seen("vault/a/", "vault/").unwrap().0.contains("a client excluded"));
     }
 }

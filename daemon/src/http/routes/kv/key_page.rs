@@ -111,10 +111,6 @@ impl KeyPageQuery {
 
     /// Returns up to `limit` keys and prefixes that the client may see. `next` is set only if a further one follows.
     fn page(&self, view: &View, guard: &AclGuard) -> Result<KeyPage, StateError> {
-        if !guard.may_list(&self.prefix) {
-            guard.mark_filtered();
-            return Ok(KeyPage { entries: Vec::new(), next: None });
-        }
         let mut keys: Vec<&[u8]> = Vec::new();
         let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after_key.as_deref(), |key| {
             if !self.is_visible(guard, key) {

@@ -79,7 +79,6 @@ impl Query for KvQuery {
             index: ListIndexScan::for_prefix(&self.key),
             document: ListDocument { parts, element_wrapper: ["", ""], pretty: self.pretty, guard: guard.clone() },
             is_absent_if_empty: self.is_not_found_if_empty(),
-            is_hidden_by_acls: !guard.may_list(&self.key),
         })
     }
 }

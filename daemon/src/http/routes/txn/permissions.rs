@@ -1,7 +1,7 @@
 //! The permissions that a client needs for the operations of a transaction.
 //!
-//! If the client may not change or check an object, the whole transaction is refused. Objects that it may not read are left out of the
-//! results.
+//! If the client may not change or check an object, or may read no key of a tree, the whole transaction is refused. Other objects that it
+//! may not read are left out of the results.
 
 use super::operation::PlannedOp;
 use crate::acl::{AclGuard, Visibility};
@@ -120,7 +120,8 @@ fn authorize(guard: &AclGuard, view: &View, planned: &PlannedOp<'_>) -> Result<(
         TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. } => require_key(key, Level::Read),
         // As in Consul: a client that checks whether a key is free intends to create it.
         TxnOp::CheckNotExists { key } => require_key(key, Level::Write),
-        TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, .. }) => Ok(()),
+        TxnOp::GetTree { prefix } => Ok(guard.require_any_key_under(prefix)?),
+        TxnOp::Get { .. } | TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, .. }) => Ok(()),
         TxnOp::Catalog(CatalogOp { row, .. }) => match row {
             CatalogRow::Node(node) => {
                 guard.require(Resource::Node, node.name.as_bytes(), Level::Write)?;
