@@ -131,40 +131,77 @@ pub(crate) struct Upserted {
     pub(crate) is_changed: bool,
 }
 
-/// Warns about each rule whose name looks like a pattern. Such a `deny` protects nothing.
-pub(crate) fn warn_about_patterns(policy: &str, rules: &str, context: &Context) {
-    for rule in rules_with_asterisk(rules) {
-        context.output.warn(&format!(
-            "{policy}: in the rule {}, * is an ordinary character and no pattern; a _prefix rule covers all names with a \
-             given beginning",
-            escape_single_line(rule.as_bytes())
-        ));
+/// Refuses a `deny` that cannot match what it seems to protect, and warns about other rules whose names look like patterns. The server
+/// reports mistakes in the syntax.
+pub(crate) fn check_rule_names(policy: &str, rules: &str, context: &Context) -> anyhow::Result<()> {
+    for NamedRule { kind, name, is_deny } in named_rules(rules) {
+        let Some(mistake) = name_mistake(&kind, &name) else { continue };
+        let rule = format!("{kind} \"{}\"", escape_single_line(name.as_bytes()));
+        if is_deny {
+            bail!("{policy}: the deny for {rule} would protect nothing, because {mistake}; nothing was changed");
+        }
+        if name.contains('*') {
+            context.output.warn(&format!("{policy}: in the rule {rule}, {mistake}"));
+        }
     }
+    Ok(())
 }
 
-/// Returns the kind and the name of these rules. The server reports mistakes in the syntax.
-fn rules_with_asterisk(rules: &str) -> Vec<String> {
+struct NamedRule {
+    /// In lower case, such as `key_prefix`.
+    kind: String,
+    name: String,
+    is_deny: bool,
+}
+
+fn named_rules(rules: &str) -> Vec<NamedRule> {
+    let denies = |(field, level): &(String, hcl::Value)| {
+        field.eq_ignore_ascii_case("policy") && level.as_str().is_some_and(|level| level.eq_ignore_ascii_case("deny"))
+    };
     let mut found = Vec::new();
     for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
-        let names = rules.objects().into_iter().flatten().map(|(name, _)| name);
-        found.extend(names.filter(|name| name.contains('*')).map(|name| format!("{kind} \"{name}\"")));
+        for (name, block) in rules.objects().into_iter().flatten() {
+            let is_deny = block.objects().into_iter().flatten().any(denies);
+            found.push(NamedRule { kind: kind.to_ascii_lowercase(), name: name.clone(), is_deny });
+        }
     }
     found
 }
 
+/// Returns why a rule does not apply to the names that its author probably means.
+fn name_mistake(kind: &str, name: &str) -> Option<&'static str> {
+    if name.contains('*') {
+        Some("* is an ordinary character and no pattern; a _prefix rule covers all names with a given beginning")
+    } else if matches!(kind, "key" | "key_prefix") && name.starts_with('/') {
+        Some("keys do not begin with a slash; remove it")
+    } else if kind == "key" && name.ends_with('/') {
+        Some("it covers only the key with exactly this name; use key_prefix for the keys under it")
+    } else if name.is_empty() && !kind.ends_with("_prefix") {
+        Some("nothing has an empty name; a _prefix rule with an empty name covers everything")
+    } else {
+        None
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::rules_with_asterisk;
+    use super::*;
 
     #[test]
-    fn only_an_asterisk_in_the_name_of_a_rule_is_taken_for_a_pattern() {
+    fn a_deny_that_cannot_match_is_found_in_every_syntax() {
         for (rules, expected) in [
-            (r#"key "a" { policy = "read" } key "app/*/secret" { policy = "deny" }"#, r#"key "app/*/secret""#),
-            (r#"{"service_prefix": {"web*": {"policy": "read"}}}"#, r#"service_prefix "web*""#),
-            (r#"{"node": [{"*": [{"policy": "read"}]}]}"#, r#"node "*""#),
-            (r#"/* key "*" */ key_prefix "" { policy = "read" } operator = "read""#, ""),
+            (r#"key "a" { policy = "deny" } key "app/*/secret" { policy = "deny" }"#, "app/*/secret"),
+            (r#"{"service_prefix": {"web*": {"policy": "DENY"}}}"#, "web*"),
+            (r#"{"node": [{"*": [{"policy": "deny"}]}]}"#, "*"),
+            (r#"key_prefix "/app/" { policy = "deny" } KEY "app/" { Policy = "deny" }"#, "/app/, app/"),
+            (r#"key "" { policy = "deny" } key "/a" { policy = "deny" }"#, ", /a"),
+            (r#"key "app/" { policy = "read" } key_prefix "app/" { policy = "deny" }"#, ""),
+            (r#"/* key "*" */ key_prefix "" { policy = "deny" } operator = "deny""#, ""),
         ] {
-            assert_eq!(rules_with_asterisk(rules).join(", "), expected);
+            let useless = named_rules(rules)
+                .into_iter()
+                .filter(|rule| rule.is_deny && name_mistake(&rule.kind, &rule.name).is_some());
+            assert_eq!(useless.map(|rule| rule.name).collect::<Vec<_>>().join(", "), expected, "{rules}");
         }
     }
 }

@@ -5,7 +5,7 @@ use super::{
     plan::{ApplyStep, DesiredAclObject, StoredAclObject},
     validate::validate,
 };
-use crate::{acl::warn_about_patterns, client::ApiRequest, context::Context, exit::usage_error};
+use crate::{acl::check_rule_names, client::ApiRequest, context::Context, exit::usage_error};
 use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
@@ -42,7 +42,7 @@ pub(crate) async fn plan(directory: &ConfigDirectory, context: &Context) -> anyh
         if *kind == "policy" {
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
             validate::<bool>(&request, file.path.display(), context).await?;
-            warn_about_patterns(&file.path.display().to_string(), &file.text, context);
+            check_rule_names(&file.path.display().to_string(), &file.text, context)?;
         }
         steps.push(ApplyStep::WriteAcl { subject: subject.clone(), stored, wanted });
     }

@@ -1,7 +1,7 @@
 //! `konsulctl cluster link`, `links`, `link-policy` and `unlink`: manage the links between datacenters.
 
 use crate::{
-    acl::warn_about_patterns,
+    acl::check_rule_names,
     client::{ApiRequest, path::Path},
     cluster::links::{describe_outgoing, fetch_links},
     context::Context,
@@ -210,7 +210,7 @@ async fn set_policy(datacenter: &str, path: &str, context: &Context) -> anyhow::
             .output
             .warn(&format!("{datacenter} finds instances only if the policy lets it read both services and nodes"));
     }
-    warn_about_patterns(&format!("policy of {datacenter}"), &policy, context);
+    check_rule_names(&format!("policy of {datacenter}"), &policy, context)?;
     let request = ApiRequest::put(item_path(datacenter)).json(&LinkPolicyRequest { policy })?;
     context
         .send_and_print(&request, |link: &LinkInfo| format!("replaced the policy of the link from {}", link.datacenter))

@@ -261,3 +261,19 @@ fn a_list_is_refused_if_the_token_can_read_nothing_under_its_prefix() {
         );
     }
 }
+
+#[test]
+fn protection_is_not_lost_by_deleting_a_policy_in_use_or_by_a_deny_that_cannot_match() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let root = konsulctl::run_ok(node, "acl enable");
+    let rules = write_file(&cluster, "rules", r#"key "app/secret/" { policy = "deny" }"#);
+    assert!(konsulctl::run_failing(node, &format!("acl policy write p {rules}")).contains("use key_prefix"));
+    token_with_rules(node, &root, "p", r#"key_prefix "app/secret/" { policy = "deny" }"#);
+    expect_ok(&send_as(node, &root, "PUT /v1/acl/role", r#"{"Name":"r","Policies":[{"Name":"p"}]}"#));
+    konsulctl::run_ok(node, "acl token create --role r --description reader");
+    let refusal = konsulctl::run_failing(node, "acl policy delete p");
+    assert!(refusal.contains("token ") && refusal.contains("role r"), "{refusal}");
+    assert!(konsulctl::run_failing(node, "acl role delete r").contains("reader"));
+    assert_eq!(konsulctl::run_ok(node, "acl policy delete p --allow-in-use"), "deleted: p");
+}

@@ -141,7 +141,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
     konsulctl::run_ok(node, &format!("snapshot save {file}"));
     let changed = format!("PUT /v1/acl/role/{}", role["ID"].as_str().unwrap());
     assert_eq!(send_as(node, &root, &changed, r#"{"Name":"team","Description":"new"}"#).status, 200);
-    for line in ["kv put a blue", "acl policy delete app", "acl policy delete old"] {
+    for line in ["kv put a blue", "acl policy delete app --allow-in-use", "acl policy delete old --allow-in-use"] {
         konsulctl::run_ok(node, line);
     }
     for token in [&accessor, &revoked] {

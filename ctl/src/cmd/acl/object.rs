@@ -1,8 +1,8 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    acl::{AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, ROLE_KIND, Upserted},
-    client::ApiRequest,
+    acl::{AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND, Upserted},
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     file,
@@ -10,7 +10,12 @@ use crate::{
     output::{self, Cell},
     terminal::prompt::YesArg,
 };
+use anyhow::bail;
+use konsul_api::{acl::Token, text::escape_single_line};
 use serde_json::Value;
+
+/// The most users of a policy or role that an error names.
+const LISTED_USERS_MAX: usize = 10;
 
 /// `konsulctl acl role …`.
 #[derive(Debug, clap::Subcommand)]
@@ -28,9 +33,9 @@ pub(crate) enum RoleCommand {
     /// Print a role
     #[command(after_help = "Examples:\n  konsulctl acl role show app")]
     Show(ObjectNameArg),
-    /// Delete a role: tokens lose its permissions
+    /// Delete a role that is not in use
     #[command(after_help = "Examples:\n  konsulctl acl role delete app")]
-    Delete(DeleteObjectArgs),
+    Delete(DeleteGrantArgs),
 }
 
 /// `konsulctl acl method …`.
@@ -100,12 +105,22 @@ pub(crate) struct DeleteObjectArgs {
     confirmation: YesArg,
 }
 
+/// The arguments of `delete` for a policy or a role.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeleteGrantArgs {
+    #[command(flatten)]
+    deletion: DeleteObjectArgs,
+    /// Delete it although it is in use. Its tokens lose what it allows, and gain what only it denies
+    #[arg(long)]
+    allow_in_use: bool,
+}
+
 pub(super) async fn run_role_command(roles: RoleCommand, context: &Context) -> anyhow::Result<Exit> {
     match roles {
         RoleCommand::Write(args) => ROLE_KIND.write_file(&args, context).await,
         RoleCommand::List => ROLE_KIND.list(context).await,
         RoleCommand::Show(args) => ROLE_KIND.show(&args, context).await,
-        RoleCommand::Delete(args) => ROLE_KIND.delete(&args, context).await,
+        RoleCommand::Delete(args) => ROLE_KIND.delete_unless_used(&args, context).await,
     }
 }
 
@@ -154,7 +169,47 @@ impl AclObjectKind {
         context.output.print_result(&object, || format!("{object:#}"))
     }
 
-    pub(super) async fn delete(&self, args: &DeleteObjectArgs, context: &Context) -> anyhow::Result<Exit> {
+    /// Deletes a policy or a role. Writing it again would not repair its tokens, because they refer to its former id.
+    pub(super) async fn delete_unless_used(&self, args: &DeleteGrantArgs, context: &Context) -> anyhow::Result<Exit> {
+        let name = &args.deletion.object.name;
+        if !args.allow_in_use
+            && let Some(object) = self.find_summary(&[name], context).await?
+        {
+            let mut users = self.users(&object, context).await?;
+            if users.len() > LISTED_USERS_MAX {
+                let others = users.split_off(LISTED_USERS_MAX).len();
+                users.push(format!("and {others} more"));
+            }
+            if !users.is_empty() {
+                bail!(
+                    "the {} {name} is in use, so it was not deleted:\n  {}\nRemove it from these first, or pass --allow-in-use.",
+                    self.noun,
+                    users.join("\n  ")
+                );
+            }
+        }
+        self.delete(&args.deletion, context).await
+    }
+
+    /// Describes the tokens, roles and binding rules that have this policy or role.
+    async fn users(&self, object: &Value, context: &Context) -> anyhow::Result<Vec<String>> {
+        let client = &context.client;
+        let filtered = |path| Path::new(path).with_param(self.noun, str_field(object, "ID"));
+        let tokens: Vec<Token> = client.get(filtered("/v1/acl/tokens").with_flag("hide-secrets", true)).await?;
+        let describe =
+            |token: &Token| format!("token {} {}", token.accessor_id, escape_single_line(token.description.as_bytes()));
+        let mut users: Vec<String> = tokens.iter().map(describe).collect();
+        if self.noun == POLICY_KIND.noun {
+            let roles: Vec<Value> = client.get(filtered(ROLE_KIND.list_path)).await?;
+            users.extend(roles.iter().map(|role| format!("role {}", str_field(role, "Name"))));
+        }
+        let rules = BINDING_RULE_KIND.list_summaries(client).await?;
+        let granting = rules.iter().filter(|rule| rule["BindType"] == self.noun && rule["BindName"] == object["Name"]);
+        users.extend(granting.map(|rule| format!("binding rule {}", str_field(rule, "ID"))));
+        Ok(users)
+    }
+
+    async fn delete(&self, args: &DeleteObjectArgs, context: &Context) -> anyhow::Result<Exit> {
         let name = &args.object.name;
         let Some(listed) = self.find_summary(&[name], context).await? else {
             return context

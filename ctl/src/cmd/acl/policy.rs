@@ -1,8 +1,8 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::{DeleteObjectArgs, ObjectNameArg};
+use super::object::{DeleteGrantArgs, ObjectNameArg};
 use crate::{
-    acl::{POLICY_KIND, warn_about_patterns},
+    acl::{POLICY_KIND, check_rule_names},
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
@@ -22,9 +22,9 @@ pub(crate) enum PolicyCommand {
     /// Print the rules of a policy
     #[command(after_help = "Examples:\n  konsulctl acl policy show web")]
     Show(ObjectNameArg),
-    /// Delete a policy: tokens lose its permissions
+    /// Delete a policy that is not in use
     #[command(after_help = "Examples:\n  konsulctl acl policy delete web")]
-    Delete(DeleteObjectArgs),
+    Delete(DeleteGrantArgs),
 }
 
 /// `konsulctl acl policy write`.
@@ -57,7 +57,7 @@ pub(super) async fn run(policies: PolicyCommand, context: &Context) -> anyhow::R
             let policy = POLICY_KIND.read(&name, context).await?;
             context.output.print_result(&policy, || str_field(&policy, "Rules").trim_end().to_owned())
         }
-        PolicyCommand::Delete(args) => POLICY_KIND.delete(&args, context).await,
+        PolicyCommand::Delete(args) => POLICY_KIND.delete_unless_used(&args, context).await,
     }
 }
 
@@ -72,7 +72,7 @@ async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit
             "the file is empty, so the policy {name} was not changed; to remove all its rules, write a file with only a comment"
         );
     }
-    warn_about_patterns(&format!("policy {name}"), &rules, context);
+    check_rule_names(&format!("policy {name}"), &rules, context)?;
     let description = description.as_deref().unwrap_or_else(|| str_field(&before, "Description"));
     // Without its datacenters, a policy for another datacenter would begin to apply here.
     let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();

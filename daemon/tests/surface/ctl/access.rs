@@ -89,7 +89,7 @@ fn filtered_lists(ctl: &Ctl, node: SocketAddr) {
     let (code, status) = ctl.with_stdin(node, "status", "");
     assert!(code == Some(1) && status.contains("You lack permission to see services"), "{code:?}: {status}");
     *ctl.token.borrow_mut() = root;
-    ctl.run_ok(node, "acl policy delete part");
+    ctl.run_ok(node, "acl policy delete part --allow-in-use");
     ctl.run_ok(node, "kv delete other/size");
 }
 
