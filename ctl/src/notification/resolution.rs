@@ -7,6 +7,7 @@ use konsul_api::{
     catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, ServiceOverview, is_maintenance_check},
     cluster::{ClusterStatus, Member, MemberState},
     link::{LinkInfo, LinkState},
+    problems::TOKENS_EXPIRING,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -92,6 +93,8 @@ impl ResolutionEvidence {
             Some(("maintenance" | "reboot" | "reboot-wait", _)) => Some(ProblemResolution::Unknown),
             // The next run has only begun, or the key was deleted.
             Some(("job", _)) => Some(ProblemResolution::Unknown),
+            // The tokens may have expired.
+            None if id == TOKENS_EXPIRING => Some(ProblemResolution::Unknown),
             None if id == "split" => Some(ProblemResolution::Unknown),
             // All other ids with a name are about a host.
             Some(_) if !is_among(&self.hosts) => Some(ProblemResolution::Removed),

@@ -86,8 +86,8 @@ pub struct ChangeAuthor {
     pub kind: AuthorKind,
     /// The accessor of its token, its user id, or the name of the host that received its request.
     pub id: String,
-    /// The description of the token, if the token still exists, `root`, or the name of the host. After `sudo`, it begins with the
-    /// person and the host, as in `anna@web7`.
+    /// The description of the token, until 30 days after its deletion, `root`, or the name of the host. After `sudo`, it begins with
+    /// the person and the host, as in `anna@web7`.
     pub name: String,
 }
 

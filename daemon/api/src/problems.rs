@@ -10,6 +10,9 @@ pub use crate::reason::{NextStep, ProblemKind, ProblemReason};
 /// The id of the problem that a server accepts no new connections is this word, a slash, and the server's name.
 pub const PEER_PORT_FAULT: &str = "peer-port";
 
+/// The id of the problem that access tokens expire soon.
+pub const TOKENS_EXPIRING: &str = "tokens-expiring";
+
 /// The response. It contains only what the client may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problems {

@@ -47,6 +47,8 @@ pub enum ProblemReason {
     DatacenterDiffers,
     /// Tokens, policies, roles or prepared queries refer to the datacenter by a name that it no longer has.
     FormerDatacenterNamed,
+    /// Access tokens that were created for more than a day expire soon.
+    TokenExpiring,
     /// A voter has other values than the others for keys that should be equal.
     SettingsDiffer,
     /// The certificate of a node expires soon, or has expired.
@@ -195,6 +197,8 @@ const DATACENTER_DIFFERS: Remedy = on_its_host(Host, "dns-failing.md", "sudo sys
     .advice("set http.datacenter as on the other servers, then run");
 const FORMER_DATACENTER_NAMED: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl status")
     .advice("give them the new name as the runbook shows, then check");
+const TOKEN_EXPIRING: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl acl token list")
+    .advice("give their clients new tokens, and delete the old ones; to list them");
 const SETTINGS_DIFFER: Remedy = on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
     .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run");
 const CERTIFICATE_EXPIRING: Remedy = on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul");
@@ -253,6 +257,7 @@ impl ProblemReason {
             Self::DefinitionsIgnored => DEFINITIONS_IGNORED,
             Self::DatacenterDiffers => DATACENTER_DIFFERS,
             Self::FormerDatacenterNamed => FORMER_DATACENTER_NAMED,
+            Self::TokenExpiring => TOKEN_EXPIRING,
             Self::SettingsDiffer => SETTINGS_DIFFER,
             Self::CertificateExpiring => CERTIFICATE_EXPIRING,
             Self::CaExpiring => CA_EXPIRING,

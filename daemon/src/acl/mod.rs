@@ -15,6 +15,7 @@ mod policy_cache;
 mod refusals;
 mod resolver;
 mod secrets;
+mod token_label;
 
 pub use guard::{AclGuard, Denied, Visibility, from_api_rules, to_api_rules};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
@@ -25,3 +26,4 @@ pub(crate) use mode::api_mode;
 pub use refusals::{MissingPermission, Refusal, Refusals};
 pub use resolver::{AccessError, AclResolver, Caller, Principal, needs_token};
 pub(crate) use secrets::{accessor_of_secret, without_secrets, without_uuids};
+pub(crate) use token_label::token_label;

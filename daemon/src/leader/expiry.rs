@@ -1,6 +1,8 @@
 //! The leader deletes expired data: access tokens and old rows of the audit.
 
 use super::LeaderDeps;
+use crate::acl::{token_label, without_secrets};
+use crate::audit::{Event, Outcome, event};
 use crate::cluster::clock_skew;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -12,9 +14,12 @@ use tokio_util::sync::CancellationToken;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The kinds of expired data that were found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 struct ExpiredData {
+    /// Whether there are expired tokens, or old descriptions of deleted ones.
     has_tokens: bool,
+    /// The names of the expired tokens for the audit, which has no rows about logins.
+    token_labels: Vec<String>,
     has_audit_rows: bool,
 }
 
@@ -41,6 +46,15 @@ async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
         let committed = deps.consensus.propose(&AclWrite::DeleteExpiredTokens(now_ms)).await;
         has_more_tokens = committed.map_err(|error| chain(&error))?.outcome;
     }
+    for label in &expired.token_labels {
+        deps.audit.record(Event {
+            kind: event::ACL_CHANGE,
+            actor: deps.consensus.identity().name.clone(),
+            client_address: String::new(),
+            target: without_secrets(deps.consensus.state().view(), &format!("{label} expired")),
+            outcome: Outcome::Done,
+        });
+    }
     if expired.has_audit_rows {
         deps.consensus.propose(&PruneAudit { before_ms: audit_cutoff_ms }).await.map_err(|error| chain(&error))?;
     }
@@ -49,8 +63,12 @@ async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
 
 fn find_expired(view: &View, now_ms: u64, audit_cutoff_ms: u64) -> Result<ExpiredData, StateError> {
     let has_expired = |expires_ms| expires_ms != 0 && expires_ms <= now_ms;
-    let has_tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
+    let mut tokens = view.acl_tokens()?;
+    tokens.retain(|row| has_expired(row.value.expires_ms));
+    let has_tokens = !tokens.is_empty() || view.has_outdated_token_descriptions(now_ms)?;
+    let token_labels =
+        tokens.iter().filter(|row| row.value.auth_method.is_empty()).map(|row| token_label(&row.value)).collect();
     let has_audit_rows =
         audit_cutoff_ms > 0 && view.audit_rows(None, usize::MAX)?.iter().any(|row| row.event.time_ms < audit_cutoff_ms);
-    Ok(ExpiredData { has_tokens, has_audit_rows })
+    Ok(ExpiredData { has_tokens, token_labels, has_audit_rows })
 }

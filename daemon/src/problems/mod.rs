@@ -3,7 +3,7 @@
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
 //! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `links` lost datacenters,
 //! `former_names` what a rename of the datacenter has left behind, `reboots` hosts that reboot or wait to,
-//! and `split_brain` a second cluster after a recovery.
+//! `tokens` access tokens that expire soon, and `split_brain` a second cluster after a recovery.
 //!
 //! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
 //! are pure functions, except that `two_voters`, `former_names` and `shared_settings` keep records.
@@ -24,6 +24,7 @@ mod split_brain;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod two_voters;
 mod wording;
 
@@ -195,6 +196,7 @@ fn all_problems(
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
     found.extend(former_names::find_problems(view, guard)?);
+    found.extend(tokens::find_problem(view, guard, *now_ms)?);
     found.extend(shared_settings::find_problems(view, &status.members)?);
     found.extend(facts.links.iter().filter_map(links::problem));
     found.extend(links::failover_problems(view, guard, &facts.datacenter)?);

@@ -1,4 +1,4 @@
-//! Small internal records of the cluster. The state machine does not parse them; each record belongs to one component, which does.
+//! Small internal records of the cluster. Each record belongs to one component, and only that one parses it.
 //!
 //! A record is written only if its modify index has the expected value, so that two writers at the same time do not overwrite each
 //! other's decision.
@@ -22,6 +22,12 @@ pub(crate) fn decode(record: &[u8]) -> Result<(&[u8], Index), DecodeError> {
     from.expect_version("cluster record version", RECORD_VERSION)?;
     let modify_index = u64::from_le_bytes(from.array("modify index")?);
     Ok((from.rest(), Index::new(modify_index)))
+}
+
+/// Writes a record.
+pub(crate) fn put(w: &mut Writes<'_>, index: Index, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+    let parts: [&[u8]; 3] = [&[RECORD_VERSION], &index.get().to_le_bytes(), value];
+    w.tables.at(RECORDS).put_parts(&mut w.txn, key, &parts)
 }
 
 /// Writes one of the cluster's internal records, if it has not changed since `index`.
@@ -57,8 +63,7 @@ impl<'a> LogCommand<'a> for WriteClusterRecord<'a> {
         if old.map_or(0, |(_, modified)| modified.get()) != expected {
             return Ok(Outcome::Written(false));
         }
-        let parts: [&[u8]; 3] = [&[RECORD_VERSION], &index.get().to_le_bytes(), value];
-        w.tables.at(RECORDS).put_parts(&mut w.txn, key, &parts)?;
+        put(w, index, key, value)?;
         w.changes.affects_cluster_metadata = true;
         Ok(Outcome::Written(true))
     }

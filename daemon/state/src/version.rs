@@ -15,7 +15,8 @@
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
 //! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
 //! version 7 a restore switches two tables of keys instead of copying one. Since version 8 the history keeps the value before the
-//! last write, a check cannot move to another service, and the commit of a restore ends the sessions that hold keys.
+//! last write, a check cannot move to another service, and the commit of a restore ends the sessions that hold keys. A session
+//! also names its creator, and a deleted token leaves its description.
 //!
 //! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
 //! it further, once every member supports the next one. The version is never lowered.

@@ -1,6 +1,6 @@
 //! Access control, as an operator switches it on.
 
-use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as};
+use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
 use std::io::Write as _;
 
@@ -276,4 +276,24 @@ fn protection_is_not_lost_by_deleting_a_policy_in_use_or_by_a_deny_that_cannot_m
     assert!(refusal.contains("token ") && refusal.contains("role r"), "{refusal}");
     assert!(konsulctl::run_failing(node, "acl role delete r").contains("reader"));
     assert_eq!(konsulctl::run_ok(node, "acl policy delete p --allow-in-use"), "deleted: p");
+}
+
+#[test]
+fn the_history_and_the_audit_name_the_holder_of_a_deleted_token() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    konsulctl::run_ok(node, "acl enable");
+    let secret = konsulctl::run_ok(node, "acl token create --management --description ben");
+    expect_ok(&send_as(node, &secret, "PUT /v1/kv/rate", "19"));
+    let accessor = accessor_of(node, &secret);
+    konsulctl::run_ok(node, &format!("acl token delete {accessor}"));
+    assert!(konsulctl::run_ok(node, "kv history rate").contains("ben"));
+    wait_until("the audit names the deleted token", || {
+        let rows = konsulctl::run_ok(node, "audit --json");
+        if rows.contains(&format!("token {accessor} (ben) deleted")) { Ok(()) } else { Err(rows) }
+    });
+}
+
+fn accessor_of(node: &Node, secret: &str) -> String {
+    expect_ok(&send_as(node, secret, "GET /v1/acl/token/self", ""))["AccessorID"].as_str().unwrap().to_owned()
 }

@@ -1,5 +1,6 @@
 //! Logins. An auth method says which issuer's signed tokens are accepted, and binding rules say which identities and roles a login gets.
 
+use super::former_tokens;
 use super::permission_check::record_acl_change;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
@@ -129,7 +130,7 @@ pub(super) fn delete_method(w: &mut Writes<'_>, index: Index, name: &str) -> Res
     for id in bindings {
         w.delete(ACL_BINDINGS, &id)?;
     }
-    delete_tokens(w, usize::MAX, |token| token.auth_method == name)?;
+    delete_tokens(w, index, usize::MAX, |token| token.auth_method == name)?;
     record_acl_change(w, index, true);
     Ok(Outcome::Written(true))
 }
@@ -142,31 +143,47 @@ pub(super) fn delete_binding(w: &mut Writes<'_>, index: Index, id: &[u8; 16]) ->
     Ok(Outcome::Written(was_there))
 }
 
-/// Deletes expired tokens. No client loses a permission by this, because these tokens are already invalid.
+/// Deletes expired tokens, and old descriptions of former ones. No client loses a permission by this, because these tokens are already invalid.
 pub(super) fn delete_expired_tokens(w: &mut Writes<'_>, index: Index, now_ms: u64) -> Result<Outcome, StateError> {
     let deleted =
-        delete_tokens(w, EXPIRED_PER_COMMAND_MAX, |token| token.expires_ms != 0 && token.expires_ms <= now_ms)?;
+        delete_tokens(w, index, EXPIRED_PER_COMMAND_MAX, |token| token.expires_ms != 0 && token.expires_ms <= now_ms)?;
     if deleted > 0 {
         record_acl_change(w, index, false);
     }
-    Ok(Outcome::Written(deleted > 0))
+    let forgotten = former_tokens::forget_outdated(w, now_ms, EXPIRED_PER_COMMAND_MAX)?;
+    Ok(Outcome::Written(deleted + forgotten > 0))
 }
 
 /// Deletes up to `max` tokens for which `is_due` holds, with their secrets. Returns their number.
-fn delete_tokens(w: &mut Writes<'_>, max: usize, is_due: impl Fn(&AclToken<'_>) -> bool) -> Result<usize, StateError> {
+fn delete_tokens(
+    w: &mut Writes<'_>,
+    index: Index,
+    max: usize,
+    is_due: impl Fn(&AclToken<'_>) -> bool,
+) -> Result<usize, StateError> {
     let mut due = Vec::new();
     for record in w.tables.at(ACL_TOKENS).scan_prefix(&w.txn, &[])? {
         let row = rows::decode::<AclToken<'_>>(record?.1).map_err(|e| ACL_TOKENS.damaged(e))?;
         if is_due(&row.value) {
-            due.push((row.value.accessor, row.value.secret_hash));
+            due.push(row.value.accessor);
             if due.len() == max {
                 break;
             }
         }
     }
-    for (accessor, secret) in &due {
-        w.delete(ACL_SECRETS, secret)?;
-        w.delete(ACL_TOKENS, accessor)?;
+    for accessor in &due {
+        delete_token(w, index, accessor)?;
     }
     Ok(due.len())
+}
+
+/// Deletes a token with its secret, and keeps its description. Returns whether it existed.
+pub(super) fn delete_token(w: &mut Writes<'_>, index: Index, accessor: &[u8; 16]) -> Result<bool, StateError> {
+    let Some(row) = rows::get::<AclToken<'_>>(&w.tables, &w.txn, ACL_TOKENS, accessor)? else { return Ok(false) };
+    let secret_hash = row.value.secret_hash;
+    if let Some(description) = former_tokens::description_to_keep(&row.value) {
+        former_tokens::remember(w, index, *accessor, &description)?;
+    }
+    w.delete(ACL_SECRETS, &secret_hash)?;
+    w.delete(ACL_TOKENS, accessor)
 }

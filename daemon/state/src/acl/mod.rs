@@ -6,6 +6,7 @@
 
 mod compiled;
 mod enable;
+mod former_tokens;
 mod login;
 mod permission_check;
 mod permissions;

@@ -2,6 +2,8 @@
 
 use crate::fields::fields;
 
+const SHORT_DESCRIPTION_BYTES_MAX: usize = 128;
+
 /// A policy: a named set of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AclPolicy<'a> {
@@ -59,6 +61,13 @@ pub struct AclToken<'a> {
     pub expiry_offset: &'a str,
     /// The auth method by which the holder logged in; empty: the token was not created by a login.
     pub auth_method: &'a str,
+}
+
+impl<'a> AclToken<'a> {
+    /// Returns the beginning of the description, which is enough to name the holder.
+    pub fn short_description(&self) -> &'a str {
+        &self.description[..self.description.floor_char_boundary(SHORT_DESCRIPTION_BYTES_MAX)]
+    }
 }
 
 /// Identities: short forms of common rules.

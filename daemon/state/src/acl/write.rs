@@ -172,11 +172,11 @@ impl<'a> LogCommand<'a> for AclWrite<'a> {
                 Ok(Outcome::Refused("Delete operation not permitted on the anonymous token".to_owned()))
             }
             AclWrite::DeleteToken(accessor) => {
-                let Some(secret) = token_secret_hash(w, accessor)? else { return Ok(Outcome::Written(false)) };
-                w.delete(ACL_SECRETS, &secret)?;
-                w.delete(ACL_TOKENS, accessor)?;
-                record_acl_change(w, index, true);
-                Ok(Outcome::Written(true))
+                let existed = login::delete_token(w, index, accessor)?;
+                if existed {
+                    record_acl_change(w, index, true);
+                }
+                Ok(Outcome::Written(existed))
             }
             AclWrite::AuthMethod(method) => login::put_method(w, index, method),
             AclWrite::BindingRule(binding) => login::put_binding(w, index, binding),

@@ -354,3 +354,23 @@ fn a_session_names_its_creator_since_version_8() {
         assert_eq!(view.session([5; 16]).unwrap().unwrap().value.creator, expected, "{version} {author:?}");
     }
 }
+
+#[test]
+fn a_deleted_or_expired_token_leaves_its_description_for_30_days_since_version_8() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    for (version, is_kept) in [(VERSION_OF_KEY_SWITCH, false), (VERSION_OF_SAFE_DEFAULTS, true)] {
+        let log = Log::at_version(version);
+        let descriptions = || {
+            let view = log.store.store.view().unwrap();
+            [1, 2].map(|id| view.acl_token_description(&[id; 16]).unwrap().map(str::to_owned))
+        };
+        log.token(1, AclToken { description: "ben", ..AclToken::default() });
+        log.token(2, AclToken { description: &"é".repeat(100), expires_ms: 5, ..AclToken::default() });
+        log.change(AclWrite::DeleteToken([1; 16]));
+        log.change(AclWrite::DeleteExpiredTokens(29 * DAY_MS));
+        assert_eq!(descriptions(), ["ben".to_owned(), "é".repeat(64)].map(|text| is_kept.then_some(text)));
+        assert_eq!(log.store.store.view().unwrap().has_outdated_token_descriptions(31 * DAY_MS).unwrap(), is_kept);
+        assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpiredTokens(31 * DAY_MS))), Outcome::Written(is_kept));
+        assert_eq!(descriptions(), [None, None]);
+    }
+}

@@ -7,7 +7,7 @@ use super::{
     ListFilter, WriteKind, content_hash, current_view_if_enabled, delete_object, id_in_path, id_text, list_response,
     mode, parse_id, propose_change, read_body, read_response, token_not_found_error, view_after_blocking,
 };
-use crate::acl::{AclResolver, accessor_of_secret};
+use crate::acl::{AclResolver, accessor_of_secret, token_label};
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -456,7 +456,7 @@ async fn store_token(
         (row, response)
     };
     let write_kind = if before.create_index == 0 { WriteKind::Create } else { WriteKind::Update };
-    let description = format!("token {} {}", id_text(accessor), write_kind.audit_word());
+    let description = format!("{} {}", token_label(&row), write_kind.audit_word());
     let target_exists =
         |view: &View| Ok(write_kind == WriteKind::Create || still_exists(view, accessor, &before.secret_hash)?);
     let index = propose_change(context, request, &AclWrite::Token(row), description, target_exists).await?;
@@ -475,10 +475,12 @@ fn still_exists(view: &View, accessor: [u8; 16], secret_hash: &[u8; 32]) -> Resu
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let deletion = |view: &View| {
         let accessor = id_in_path(request, "token")?;
-        if find(view, accessor)?.is_none() {
-            return Ok(None);
-        }
-        Ok(Some((AclWrite::DeleteToken(accessor), format!("token {} deleted", id_text(accessor)))))
+        let token = match view.acl_token(&accessor)? {
+            Some(row) => row.value,
+            None if accessor == ANONYMOUS_ACCESSOR => anonymous_token(),
+            None => return Ok(None),
+        };
+        Ok(Some((AclWrite::DeleteToken(accessor), format!("{} deleted", token_label(&token)))))
     };
     delete_object(context, request, deletion).await
 }

@@ -184,8 +184,7 @@ pub(crate) fn describe_writer(view: &View, written: &WriteInfo<'_>) -> Result<Ch
         Author::Unknown => ChangeAuthor { kind: AuthorKind::Unknown, id: String::new(), name: String::new() },
         Author::Restore => ChangeAuthor { kind: AuthorKind::Restore, id: String::new(), name: String::new() },
         Author::Token(accessor) => {
-            let token = view.acl_token(&accessor)?;
-            let name = token.map(|token| token.value.description.to_owned()).unwrap_or_default();
+            let name = view.acl_token_description(&accessor)?.unwrap_or_default().to_owned();
             ChangeAuthor { kind: AuthorKind::Token, id: Uuid::from_bytes(accessor).to_string(), name }
         }
         Author::UnixUser(id) => {

@@ -1,0 +1,128 @@
+//! The descriptions of deleted and expired tokens, with which the history of keys still names their holders. They are kept since cluster
+//! version 8, as internal records.
+
+use super::row::AclToken;
+use crate::cluster_record;
+use crate::codec::Reader;
+use crate::fields::{Decode, encoded, fields};
+use crate::schema::{RECORDS, Tables};
+use crate::version::{self, VERSION_OF_SAFE_DEFAULTS};
+use crate::writes::Writes;
+use crate::{Index, StateError, View};
+use heed::RoTxn;
+
+/// As long as the history keeps changes.
+const RETENTION_MS: u64 = 30 * 24 * 3_600_000;
+/// Beyond this number, the oldest descriptions are dropped early.
+const FORMER_TOKENS_MAX: u64 = 100_000;
+
+/// The number of all descriptions that were ever kept.
+const COUNT_KEY: &[u8] = b"former-token/count";
+/// Followed by the accessor: a [`FormerToken`].
+const NAME_KEY_PREFIX: &[u8] = b"former-token/name/";
+/// Followed by the number of the deletion: a [`Deletion`].
+const ORDER_KEY_PREFIX: &[u8] = b"former-token/order/";
+
+struct FormerToken<'a> {
+    /// The number of its newest deletion. A restore may have brought it back in between.
+    number: u64,
+    description: &'a str,
+}
+
+#[derive(Clone, Copy)]
+struct Deletion {
+    number: u64,
+    time_ms: u64,
+    accessor: [u8; 16],
+}
+
+fields!(FormerToken<'a> { number, description });
+fields!(Deletion { number, time_ms, accessor });
+
+fn name_key(accessor: &[u8; 16]) -> Vec<u8> {
+    [NAME_KEY_PREFIX, accessor].concat()
+}
+
+fn order_key(number: u64) -> Vec<u8> {
+    [ORDER_KEY_PREFIX, &number.to_be_bytes()].concat()
+}
+
+fn decode<'t, T: Decode<'t>>(record: &'t [u8]) -> Result<T, StateError> {
+    let value = cluster_record::decode(record).and_then(|(value, _)| T::get(&mut Reader::new(value), "former token"));
+    value.map_err(|e| RECORDS.damaged(e))
+}
+
+fn read<'t, T: Decode<'t>>(tables: &Tables, txn: &'t RoTxn<'_>, key: &[u8]) -> Result<Option<T>, StateError> {
+    tables.at(RECORDS).get(txn, key)?.map(decode).transpose()
+}
+
+/// Returns the description to keep of a token. Logins are too many, and their descriptions name no holder.
+pub(super) fn description_to_keep(token: &AclToken<'_>) -> Option<String> {
+    let names_holder = token.auth_method.is_empty() && !token.description.is_empty();
+    names_holder.then(|| token.short_description().to_owned())
+}
+
+/// Keeps the description of a token that the current command deletes.
+pub(super) fn remember(
+    w: &mut Writes<'_>,
+    index: Index,
+    accessor: [u8; 16],
+    description: &str,
+) -> Result<(), StateError> {
+    if version::current(w)? < VERSION_OF_SAFE_DEFAULTS {
+        return Ok(());
+    }
+    let number: u64 = read(&w.tables, &w.txn, COUNT_KEY)?.unwrap_or(0);
+    if let Some(oldest) = oldest_deletion(&w.tables, &w.txn)?
+        && number - oldest.number >= FORMER_TOKENS_MAX.min(w.limit_ceiling)
+    {
+        forget(w, oldest)?;
+    }
+    let deletion = Deletion { number, time_ms: w.times.wall_ms, accessor };
+    cluster_record::put(w, index, COUNT_KEY, &encoded(&(number + 1)))?;
+    cluster_record::put(w, index, &order_key(number), &encoded(&deletion))?;
+    cluster_record::put(w, index, &name_key(&accessor), &encoded(&FormerToken { number, description }))
+}
+
+/// Drops up to `max` descriptions whose time has passed. Returns their number.
+pub(super) fn forget_outdated(w: &mut Writes<'_>, now_ms: u64, max: usize) -> Result<usize, StateError> {
+    for count in 0..max {
+        let Some(deletion) = outdated_deletion(&w.tables, &w.txn, now_ms)? else { return Ok(count) };
+        forget(w, deletion)?;
+    }
+    Ok(max)
+}
+
+fn forget(w: &mut Writes<'_>, deletion: Deletion) -> Result<(), StateError> {
+    let key = name_key(&deletion.accessor);
+    let is_newest =
+        read::<FormerToken<'_>>(&w.tables, &w.txn, &key)?.is_some_and(|token| token.number == deletion.number);
+    if is_newest {
+        w.delete(RECORDS, &key)?;
+    }
+    w.delete(RECORDS, &order_key(deletion.number)).map(drop)
+}
+
+fn oldest_deletion(tables: &Tables, txn: &RoTxn<'_>) -> Result<Option<Deletion>, StateError> {
+    tables.at(RECORDS).scan_prefix(txn, ORDER_KEY_PREFIX)?.next().map(|record| decode(record?.1)).transpose()
+}
+
+fn outdated_deletion(tables: &Tables, txn: &RoTxn<'_>, now_ms: u64) -> Result<Option<Deletion>, StateError> {
+    Ok(oldest_deletion(tables, txn)?.filter(|oldest| now_ms.saturating_sub(oldest.time_ms) >= RETENTION_MS))
+}
+
+impl View {
+    /// Returns the description of a token that exists, or existed within the last 30 days.
+    pub fn acl_token_description(&self, accessor: &[u8; 16]) -> Result<Option<&str>, StateError> {
+        if let Some(token) = self.acl_token(accessor)? {
+            return Ok(Some(token.value.description));
+        }
+        let former: Option<FormerToken<'_>> = read(&self.store.tables, &self.txn, &name_key(accessor))?;
+        Ok(former.map(|token| token.description))
+    }
+
+    /// Whether [`crate::AclWrite::DeleteExpiredTokens`] would drop the description of a former token.
+    pub fn has_outdated_token_descriptions(&self, now_ms: u64) -> Result<bool, StateError> {
+        Ok(outdated_deletion(&self.store.tables, &self.txn, now_ms)?.is_some())
+    }
+}
