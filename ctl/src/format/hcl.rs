@@ -105,7 +105,7 @@ pub(crate) fn serialize(fields: &Fields, format: Format) -> String {
 }
 
 /// HCL does not read escapes inside `${…}`, so the dollar sign becomes one itself.
-fn quote_string(text: &str) -> String {
+pub(crate) fn quote_string(text: &str) -> String {
     Json::from(text).to_string().replace('$', r"\u0024")
 }
 

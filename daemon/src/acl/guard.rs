@@ -14,7 +14,12 @@ use uuid::Uuid;
 
 /// The error for a client that lacks a permission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Permission denied: {} lacks permission {}", describe_token(.accessor), .missing.in_consuls_words())]
+#[error(
+    "Permission denied: {} lacks permission {}{}",
+    describe_token(.accessor),
+    .missing.in_consuls_words(),
+    grant_advice(.accessor, .missing)
+)]
 pub struct Denied {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
@@ -38,6 +43,18 @@ fn describe_token(accessor: &[u8; 16]) -> String {
     }
 }
 
+/// Returns the end of a refusal, with the command that would grant the request. It is empty if there is no such command.
+fn grant_advice(accessor: &[u8; 16], missing: &MissingPermission) -> String {
+    let Some(option) = missing.grant_option() else { return String::new() };
+    match *accessor {
+        LINK_POLICY_ACCESSOR | LINKED_CLIENT_ACCESSOR | NO_ACCESSOR => String::new(),
+        ANONYMOUS_ACCESSOR => format!("; `sudo konsulctl acl token create {option}` creates a token with it"),
+        accessor => format!("; `sudo konsulctl acl token update {} {option}` grants it", Uuid::from_bytes(accessor)),
+    }
+}
+
+/// Stands for a token that is unknown, or for several tokens.
+const NO_ACCESSOR: [u8; 16] = [0; 16];
 /// Stands for the policy of a link in a refusal.
 pub(super) const LINK_POLICY_ACCESSOR: [u8; 16] = [0xff; 16];
 /// Stands for the token of a client in another datacenter, which is not known here.
@@ -458,6 +475,19 @@ fn top_level_prefix(resource: Resource, name: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_names_a_command_only_if_it_is_safe_to_paste() {
+        let advice = |resource, name: &str| {
+            grant_advice(&ANONYMOUS_ACCESSOR, &MissingPermission::for_name(resource, name.as_bytes(), Level::Write))
+        };
+        assert!(advice(Resource::Key, "a $b/é").contains("create --allow 'key:write a $b/é'`"));
+        assert!(advice(Resource::Session, "").contains("--allow 'session_prefix:write'`"));
+        assert!(advice(Resource::Operator, "").contains("--allow 'operator:write'`"));
+        for name in ["a'b", "a`b", "a\nb", "a\u{202e}b"] {
+            assert_eq!(advice(Resource::Key, name), "", "{name:?}");
+        }
+    }
 
     #[test]
     fn an_agent_authorizes_like_a_server() {

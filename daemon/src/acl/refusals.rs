@@ -14,6 +14,8 @@ use uuid::Uuid;
 const DENIALS_MAX: usize = 1_000;
 /// Number of refused keys and prefixes below one prefix that are listed for a client. Beyond it, they are combined into the prefix.
 const KEYS_PER_PREFIX_MAX: usize = 8;
+/// The longest name in a command that a refusal suggests.
+const GRANTED_NAME_BYTES_MAX: usize = 200;
 
 /// A permission that a request needed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -55,6 +57,19 @@ impl MissingPermission {
             (false, true) => permission,
             (false, false) => format!("{permission} on {}", quoted(name.as_bytes())),
         }
+    }
+
+    /// Returns the option of `konsulctl acl token` that grants it. `None`: it is the permission for access control itself, which is not for
+    /// applications, or the client has chosen a name that is not safe to paste into a shell.
+    pub(super) fn grant_option(&self) -> Option<String> {
+        let is_safe = |c: char| c.is_alphanumeric() || c == ' ' || (c.is_ascii_graphic() && !"'`\\".contains(c));
+        if self.resource == Resource::Acl || self.name.len() > GRANTED_NAME_BYTES_MAX || !self.name.chars().all(is_safe)
+        {
+            return None;
+        }
+        // An empty name stands for an object that the client may not see, and that could have any name.
+        let is_any_name = self.name.is_empty() && !matches!(self.resource, Resource::Keyring | Resource::Operator);
+        Some(format!("--allow '{}'", MissingPermission { is_prefix: self.is_prefix || is_any_name, ..self.clone() }))
     }
 
     /// Returns whether this stands for an unknown token. Rules of the kind `acl` have no names.

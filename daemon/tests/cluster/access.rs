@@ -61,7 +61,7 @@ fn three_commands_enable_access_control() {
     let (_, token, err) = with(&root, "acl token create --policy app", "");
     assert_eq!(with(&root, "acl enable", "").0, 0);
     let (code, _, why) = with("", "kv get app/color", "");
-    assert!(code == 1 && why.contains(r#"anonymous token lacks permission 'key:read' on "app/color"; use"#), "{why}");
+    assert!(code == 1 && why.contains(r#"anonymous token lacks permission 'key:read' on "app/color"; "#), "{why}");
     assert!(why.contains("use sudo on a server, or set KONSUL_HTTP_TOKEN"), "{why}");
     assert_eq!(with(&token, "kv get app/color", "").1, "blue");
     assert_eq!(with(&token, "acl can key:read app/color", ""), (0, "yes".to_owned(), String::new()));
@@ -296,4 +296,35 @@ fn the_history_and_the_audit_name_the_holder_of_a_deleted_token() {
 
 fn accessor_of(node: &Node, secret: &str) -> String {
     expect_ok(&send_as(node, secret, "GET /v1/acl/token/self", ""))["AccessorID"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn one_command_gives_an_application_its_token_and_a_refusal_names_the_command_for_more() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    konsulctl::run_ok(node, "acl enable");
+    let token = konsulctl::run_ok(node, "acl token create --keys web/ --service web");
+    let done = |line: &str, body: &str| expect_ok(&send_as(node, &token, line, body));
+    done("GET /v1/agent/self", "");
+    done("PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
+    assert_eq!(done("GET /v1/health/service/web", "").as_array().unwrap().len(), 1);
+    let session = done("PUT /v1/session/create", "")["ID"].as_str().unwrap().to_owned();
+    for key in ["web/leader", "konsul/locks/web", "konsul/restarts/web"] {
+        assert_eq!(done(&format!("PUT /v1/kv/{key}?acquire={session}"), ""), true);
+    }
+
+    let refused = send_as(node, &token, "PUT /v1/kv/webshop/a%20b", "");
+    assert_eq!(refused.status, 403);
+    let message = String::from_utf8_lossy(&refused.body).into_owned();
+    let arguments = message.split('`').nth(1).unwrap().strip_prefix("sudo konsulctl ").unwrap();
+    let accessor = accessor_of(node, &token);
+    for result in ["changed", "unchanged"] {
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &format!("\"$0\" {arguments}")]).arg(crate::support::ctl::konsulctl());
+        let output = shell.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node)).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), format!("{result}: {accessor}"), "{output:?}");
+    }
+    konsulctl::run_ok(node, &format!("acl token update {accessor} --remove keys-web"));
+    let statuses = ["webshop/a%20b", "web/a"].map(|key| send_as(node, &token, &format!("PUT /v1/kv/{key}"), "").status);
+    assert_eq!(statuses, [200, 403]);
 }

@@ -184,7 +184,7 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
             assert!(is_known || is_response || reply.text().contains("Permission denied"), "{line}: {reply}");
             // These repeat the names in the request.
             let text = reply.text().replace("\"Segment\":\"hush/a\",\"Allow\":false", "");
-            let text = text.replace(r#"'key:write' on \"hush/new\""#, "");
+            let text = text.replace(r#"'key:write' on \"hush/new\""#, "").replace("'key:write hush/new'", "");
             assert!(!text.contains(SECRET) || reply.status == 403 || reply.status == 404, "{line}: {reply}");
         }
     }
@@ -231,10 +231,8 @@ fn an_unknown_token_is_refused_and_the_first_token_of_a_request_takes_precedence
     let unknown = get("/v1/kv/a", "X-Consul-Token: wrong\r\n");
     assert_eq!((unknown.status, unknown.text().as_str()), (403, "ACL not found"));
     let denied = get("/v1/kv/a", "");
-    assert_eq!(
-        (denied.status, denied.text().as_str()),
-        (403, r#"Permission denied: anonymous token lacks permission 'key:read' on "a""#)
-    );
+    let consuls_words = r#"Permission denied: anonymous token lacks permission 'key:read' on "a""#;
+    assert!(denied.status == 403 && denied.text().starts_with(consuls_words), "{denied}");
     assert_eq!(denied.header("x-konsul-missing"), Some("key:read a"));
 
     // The node records what it refused, and no file contains a secret.

@@ -95,10 +95,9 @@ fn objects_of_access_control_are_read_back_as_they_were_written() {
     }
     assert!(!konsulctl::run_ok(node, "acl token list --json").contains(secret));
     let denied = send_as(node, secret, "PUT /v1/kv/a", "1").text();
-    assert_eq!(
-        denied,
-        format!(r#"Permission denied: token with AccessorID '{accessor}' lacks permission 'key:write' on "a""#)
-    );
+    let consuls_words =
+        format!(r#"Permission denied: token with AccessorID '{accessor}' lacks permission 'key:write' on "a""#);
+    assert!(denied.starts_with(&consuls_words), "{denied}");
     done(node, root, "PUT acl/token", &json!({ "ExpirationTTL": "8760h" }));
     let missing = send_as(node, root, "GET /v1/acl/policy/name/none", "");
     assert!(missing.status == 404 && missing.text().ends_with("ACL not found"), "{missing}");

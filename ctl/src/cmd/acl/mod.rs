@@ -1,5 +1,6 @@
 //! `konsulctl acl`: access control.
 
+mod grants;
 mod import;
 mod login;
 mod object;
@@ -67,7 +68,7 @@ pub(crate) enum AclCommand {
                       sudo konsulctl acl who acl:write"
     )]
     Who(PermissionArgs),
-    /// Create, list and delete tokens
+    /// Create, change, list and delete tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
     /// Write, list and delete policies

@@ -182,7 +182,8 @@ impl AclObjectKind {
             }
             if !users.is_empty() {
                 bail!(
-                    "the {} {name} is in use, so it was not deleted:\n  {}\nRemove it from these first, or pass --allow-in-use.",
+                    "the {} {name} is in use, so it was not deleted:\n  {}\nRemove it from a token with `konsulctl acl token update ACCESSOR \
+                     --remove {name}`, or pass --allow-in-use.",
                     self.noun,
                     users.join("\n  ")
                 );

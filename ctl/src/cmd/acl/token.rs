@@ -1,6 +1,6 @@
 //! `konsulctl acl token`: access tokens of clients.
 
-use super::policy;
+use super::grants::GrantArgs;
 use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
@@ -10,7 +10,7 @@ use crate::{
     output::{self, Cell},
     terminal::prompt::YesArg,
 };
-use konsul_api::acl::{PolicyOrRoleLink, ServiceIdentity, Token};
+use konsul_api::acl::{NodeIdentity, ServiceIdentity, Token};
 use serde_json::json;
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ use std::time::Duration;
 pub(crate) enum TokenCommand {
     /// Create a token, and print its secret once
     Create(Box<CreateTokenArgs>),
+    /// Change the permissions or the description of a token, and keep its secret
+    Update(Box<UpdateTokenArgs>),
     /// List all tokens, without their secrets
     #[command(after_help = "Examples:\n  konsulctl acl token list")]
     List,
@@ -40,26 +42,13 @@ pub(crate) enum TokenCommand {
                         --for grants the permissions that a known application needs: patroni:SCOPE, prometheus or \
                         vault:PATH, as in vault:vault.\n\n\
                         Examples:\n  \
+                        konsulctl acl token create --keys web/ --service web\n  \
                         konsulctl acl token create --policy app --description \"deploys the app\"\n  \
-                        konsulctl acl token create --service web\n  \
                         konsulctl acl token create --for patroni:pg1 >patroni.token\n  \
                         konsulctl acl token create --management --ttl 8h")]
 pub(crate) struct CreateTokenArgs {
-    /// Policy of the token; may be repeated
-    #[arg(long, value_name = "POLICY")]
-    policy: Vec<String>,
-    /// A role, which stands for several policies; may be repeated
-    #[arg(long, value_name = "ROLE")]
-    role: Vec<String>,
-    /// Allow the client to provide this service; may be repeated
-    #[arg(long, value_name = "SERVICE")]
-    service: Vec<String>,
-    /// Allow what this application needs
-    #[arg(long = "for", value_name = "CLIENT")]
-    client: Option<String>,
-    /// Allow everything
-    #[arg(long)]
-    management: bool,
+    #[command(flatten)]
+    grants: GrantArgs,
     /// How long the token is valid, at least 1m [default: until it is deleted]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     ttl: Option<Duration>,
@@ -71,68 +60,53 @@ pub(crate) struct CreateTokenArgs {
     description: Option<String>,
 }
 
+/// `konsulctl acl token update`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "The token keeps its other permissions. Its clients need no restart.\n\n\
+                        Examples:\n  \
+                        konsulctl acl token update 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d --allow 'key_prefix:read shared/'\n  \
+                        konsulctl acl token update 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d --remove old --policy new")]
+pub(crate) struct UpdateTokenArgs {
+    /// Accessor ID, as `acl token list` shows it
+    #[arg(value_name = "ACCESSOR")]
+    accessor: String,
+    #[command(flatten)]
+    grants: GrantArgs,
+    /// Remove a policy, a role or an identity such as 'service web', as `acl token list` names it; may be repeated
+    #[arg(long, value_name = "NAME")]
+    remove: Vec<String>,
+    /// New description
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+}
+
 pub(super) async fn run(tokens: TokenCommand, context: &Context) -> anyhow::Result<Exit> {
     match tokens {
         TokenCommand::Create(args) => create(&args, context).await,
+        TokenCommand::Update(args) => update(&args, context).await,
         TokenCommand::List => list(context).await,
         TokenCommand::Delete { accessor, confirmation } => delete(&accessor, confirmation, context).await,
     }
 }
 
-/// Returns the name and the rules of the policy that a known application needs.
-fn preset_policy(client: &str) -> anyhow::Result<(String, String)> {
-    let (program, name) = client.split_once(':').unwrap_or((client, ""));
-    let is_valid = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    let rules = match (program, name) {
-        ("prometheus", "") => "agent_prefix \"\" { policy = \"read\" }\nnode_prefix \"\" { policy = \"read\" }\n\
-            service_prefix \"\" { policy = \"read\" }\n"
-            .to_owned(),
-        ("patroni", scope) if is_valid && !scope.is_empty() => format!(
-            "key_prefix \"service/{scope}/\" {{ policy = \"write\" }}\nservice_prefix \"{scope}\" {{ policy = \"write\" }}\n\
-             session_prefix \"\" {{ policy = \"write\" }}\n"
-        ),
-        ("vault", path) if is_valid && !path.is_empty() => format!(
-            "key_prefix \"{path}/\" {{ policy = \"write\" }}\nservice \"vault\" {{ policy = \"write\" }}\n\
-             agent_prefix \"\" {{ policy = \"read\" }}\nsession_prefix \"\" {{ policy = \"write\" }}\n"
-        ),
-        _ => {
-            let text = format!(
-                "--for {client}: unknown application; use patroni:SCOPE, prometheus or vault:PATH, with letters, \
-                 digits, - and _"
-            );
-            return Err(usage_error(text));
-        }
-    };
-    let name = if name.is_empty() { program.to_owned() } else { format!("{program}-{name}") };
-    Ok((name, rules))
-}
-
 async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exit> {
-    let mut policies = args.policy.clone();
-    if args.management {
-        policies.push("global-management".to_owned());
-    }
-    let preset = args.client.as_deref().map(preset_policy).transpose()?;
-    if policies.is_empty() && args.role.is_empty() && args.service.is_empty() && preset.is_none() {
+    if args.grants.is_empty() {
         return Err(usage_error(
-            "specify what the token allows with --policy, --role, --service, --for or --management",
+            "specify what the token allows with --keys, --service, --allow, --policy, --role, --for or --management",
         ));
-    }
-    if let Some((name, rules)) = preset {
-        policy::create_if_missing(&json!({ "Name": name, "Rules": rules }), &context.client).await?;
-        policies.push(name);
     }
     let secret = match &args.secret_file {
         Some(path) => file::read_text(path)?,
         None => String::new(),
     };
-    let services = args.service.iter().map(|name| ServiceIdentity { service_name: name.clone(), ..Default::default() });
+    let mut wanted = Token::default();
+    args.grants.add_to(&mut wanted, context).await?;
     let body = json!({
         "SecretID": secret.trim(),
-        "Description": args.description.clone().or_else(|| args.client.clone()).unwrap_or_default(),
-        "Policies": links_by_name(policies),
-        "Roles": links_by_name(args.role.clone()),
-        "ServiceIdentities": services.collect::<Vec<_>>(),
+        "Description": args.description.as_ref().or(args.grants.client.as_ref()).cloned().unwrap_or_default(),
+        "Policies": wanted.policies,
+        "Roles": wanted.roles,
+        "ServiceIdentities": wanted.service_identities,
         "ExpirationTTL": args.ttl.map(duration::to_query_value).unwrap_or_default(),
     });
     // With a given secret, the server returns the token of an earlier run if it is the same.
@@ -146,8 +120,47 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     Ok(Exit::Done)
 }
 
-fn links_by_name(names: Vec<String>) -> Vec<PolicyOrRoleLink> {
-    names.into_iter().map(|name| PolicyOrRoleLink { name, ..PolicyOrRoleLink::default() }).collect()
+async fn update(args: &UpdateTokenArgs, context: &Context) -> anyhow::Result<Exit> {
+    if args.grants.is_empty() && args.remove.is_empty() && args.description.is_none() {
+        return Err(usage_error(
+            "specify what to change, for example with --allow, --policy, --remove or --description",
+        ));
+    }
+    let path = Path::of_object("/v1/acl/token/", &args.accessor);
+    let before: Token = context.client.get(path.clone()).await?;
+    let mut wanted = Token { secret_id: String::new(), ..before.clone() };
+    for name in &args.remove {
+        if !grant_names(&before).contains(name) {
+            context.output.note(&format!("Note: the token does not have {name}"));
+        }
+        wanted.policies.retain(|link| link.name != *name);
+        wanted.roles.retain(|link| link.name != *name);
+        wanted.service_identities.retain(|service| service_grant_name(service) != *name);
+        wanted.node_identities.retain(|node| node_grant_name(node) != *name);
+    }
+    args.grants.add_to(&mut wanted, context).await?;
+    if let Some(description) = &args.description {
+        wanted.description.clone_from(description);
+    }
+    let after: Token = context.client.send_for_json(&ApiRequest::put(path).json(&wanted)?).await?;
+    let after = Token { secret_id: String::new(), ..after };
+    let result = if after.hash == before.hash { "unchanged" } else { "changed" };
+    context.output.print_result(&after, || format!("{result}: {}", after.accessor_id))
+}
+
+/// Returns the names of a token's policies, roles and identities.
+fn grant_names(token: &Token) -> Vec<String> {
+    let links = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());
+    let services = token.service_identities.iter().map(service_grant_name);
+    links.chain(services).chain(token.node_identities.iter().map(node_grant_name)).collect()
+}
+
+fn service_grant_name(service: &ServiceIdentity) -> String {
+    format!("service {}", service.service_name)
+}
+
+fn node_grant_name(node: &NodeIdentity) -> String {
+    format!("node {}", node.node_name)
 }
 
 /// Returns a table of tokens with their permissions.
@@ -156,12 +169,8 @@ pub(super) fn tokens_table(tokens: &[Token]) -> String {
 }
 
 fn token_row(token: &Token) -> Vec<Cell> {
-    let policies = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());
-    let services = token.service_identities.iter().map(|service| format!("service {}", service.service_name));
-    let nodes = token.node_identities.iter().map(|node| format!("node {}", node.node_name));
-    let allows: Vec<String> = policies.chain(services).chain(nodes).collect();
     let expires = token.expiration_time.as_deref().unwrap_or("-");
-    output::row(&[&token.accessor_id, &allows.join(", "), &expires, &token.description])
+    output::row(&[&token.accessor_id, &grant_names(token).join(", "), &expires, &token.description])
 }
 
 /// Returns all tokens without their secrets, because lists end up in logs and tickets.
