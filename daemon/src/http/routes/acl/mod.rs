@@ -268,7 +268,7 @@ async fn delete_object<'w>(
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
 async fn current_view_if_enabled(context: &MemberContext) -> Result<View, ApiError> {
-    require_enabled(context.view(Consistency::Leader).await?)
+    require_enabled(context.view(Consistency::Strong).await?)
 }
 
 fn require_enabled(view: View) -> Result<View, ApiError> {
@@ -277,10 +277,10 @@ fn require_enabled(view: View) -> Result<View, ApiError> {
 
 /// Returns a current view for a read, or fails if access control is off. A blocking query first waits for any change of access control.
 async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) -> Result<View, ApiError> {
-    let consistency = match request.options.consistency(Consistency::Leader, || context.leader_contact()) {
-        Consistency::Strong => Consistency::Strong,
+    let consistency = match request.options.consistency(Consistency::Strong, || context.leader_contact()) {
+        Consistency::Leader => Consistency::Leader,
         // Stale reads also go through the leader. On a node that is cut off, a deleted token could read the secrets of other tokens.
-        Consistency::Stale | Consistency::Leader => Consistency::Leader,
+        Consistency::Stale | Consistency::Strong => Consistency::Strong,
     };
     let consensus = &context.cluster.consensus;
     if let Some(seen) = request.options.seen_index {
