@@ -171,7 +171,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
     assert_exit(node, &format!("{only} --yes"), 0, "Restored these");
     assert_eq!(send_as(node, &secret, "GET /v1/kv/a?raw", "").text(), "blue");
     assert_eq!(send_as(node, &revoked_secret, "GET /v1/acl/token/self", "").status, 403);
-    assert_exit(node, &format!("{only} --yes"), 0, "nothing was changed");
+    assert_exit(node, &format!("{only} --yes"), 0, "Nothing was changed");
 }
 
 #[test]
