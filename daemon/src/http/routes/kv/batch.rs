@@ -1,7 +1,8 @@
 //! `/v1/batch`: many key/value writes in one log entry.
 
 use crate::acl::AclGuard;
-use crate::go_format::object::{self, FieldVisitor, JsonError, Object};
+use crate::go_format::json::Value;
+use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -50,6 +51,21 @@ struct BatchOpBody<'b> {
     index: Option<u64>,
 }
 
+/// A value in base64. `null` is an empty value and not a missing one, because that is how the API returns it, and how Go encodes it.
+struct BytesOrNull(Vec<u8>);
+
+impl JsonType<'_> for BytesOrNull {
+    const NULL_REPLACES_DEFAULT: bool = true;
+
+    fn read(value: Value<'_>, field: FieldContext) -> Result<BytesOrNull, JsonError> {
+        if value.is_null() { Ok(BytesOrNull(Vec::new())) } else { Vec::<u8>::read(value, field).map(BytesOrNull) }
+    }
+
+    fn schema() -> serde_json::Value {
+        Vec::<u8>::schema()
+    }
+}
+
 impl<'b> Object<'b> for BatchBody<'b> {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         list.field("atomic", &mut self.atomic, "One write that does not apply undoes the others.");
@@ -64,7 +80,13 @@ impl<'b> Object<'b> for BatchOpBody<'b> {
         list.schema_only_enum_field("op", &mut self.op, &ops, "What the write does.");
         list.field("key", &mut self.key, "The key; every write but `delete-tree` has one.");
         list.field("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
-        list.field("value", &mut self.value, "The value, which `set` and `cas` need.");
+        let read_value = |value, field| BytesOrNull::read(value, field).map(|bytes| Some(bytes.0));
+        list.field_with_reader::<BytesOrNull, _>(
+            "value",
+            &mut self.value,
+            read_value,
+            "The value, which `set` and `cas` need.",
+        );
         list.field("flags", &mut self.flags, "A number that is stored with the value.");
         list.field("index", &mut self.index, "The ModifyIndex that `cas` and `delete-cas` compare with.");
         list.require(&["op"]);
@@ -207,6 +229,7 @@ mod tests {
         assert!(error(r#"[{"op":"delete-tree","prefix":""}]"#).contains("the prefix is empty"));
         assert!(error(r#"[{"op":"set","key":"a"}]"#).contains("`set` has a key, a value"));
         assert!(error(r#"[{"op":"set","key":"a","value":""}]"#).starts_with("[Set {"));
+        assert!(error(r#"[{"op":"set","key":"a","value":null}]"#).starts_with("[Set {"));
         assert_eq!(error(r#"[{"op":"delete","key":""}]"#), "batch: operation 0: Missing key name");
         assert!(error(r#"[{"op":"set","key":"a","value":"b25lMQ=="}]"#).contains("value of 4 bytes, at most 3"));
         for wrong in
