@@ -151,7 +151,7 @@ async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
     // A node that is behind may wait long for the current state. Its old state may allow the renewal meanwhile, but never refuses it.
     let authorize_in_current_state =
-        async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
+        async { authorize_renewal(context, request, &context.view(Consistency::Strong).await?, id) };
     let session = tokio::select! {
         biased;
         session = authorize_in_current_state => session?,
