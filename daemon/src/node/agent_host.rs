@@ -243,14 +243,13 @@ impl StartingAgent {
         let last_registrations = LastRegistrations::new(&config.storage.data_dir, &identity);
         let server_search = ServerSearch::new(&config, &host, identity, agent_tls.files().cloned(), upstream.clone());
         let watcher = DepartureWatcher { server_search, join_requests, is_leaving, has_rebooted };
-        let departure_handler =
-            watcher.spawn(catalog.clone(), last_registrations.clone(), host.datacenter.clone(), &tasks, &stop);
+        let datacenter = host.datacenter.clone();
         Ok(RunningAgent {
+            departure_handler: watcher.spawn(catalog.clone(), last_registrations.clone(), datacenter, &tasks, &stop),
             upstream,
             catalog,
             pending_changes,
             last_registrations,
-            departure_handler,
             tasks,
             stop,
             http: HttpServer { task, stop: stop_http, host },

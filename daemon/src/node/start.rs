@@ -477,26 +477,16 @@ impl StartingMember {
         stop: &CancellationToken,
     ) -> Result<RunningNode, NodeError> {
         let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, .. } = self;
-        let ListeningNode {
-            access,
-            peer_pool,
-            peer_port,
-            init_or_join_handle,
-            init_or_join_requests,
-            http,
-            joined_sender,
-            dns_state_sender,
-            admin_socket,
-            ..
-        } = open;
+        let ListeningNode { access, peer_pool, init_or_join_handle, http, joined_sender, .. } = open;
         let rejoin = RejoinMonitor {
             consensus: consensus.clone(),
             ca: ca.clone(),
             data_dir: config.storage.data_dir.clone(),
             clock,
-            join_requests: Mutex::new(init_or_join_requests),
+            join_requests: Mutex::new(open.init_or_join_requests),
         };
-        let join_prerequisites = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
+        let join_prerequisites =
+            ca_setup::deferred_join_setup(&config, ca.as_ref(), open.peer_port, &tasks, stop).await?;
         let tls = transport.tls().cloned();
         let cert_files = files.cert_files;
         let certificates =
@@ -525,7 +515,7 @@ impl StartingMember {
         let gate = ClientGate {
             consensus: consensus.clone(),
             http: http_startup,
-            dns_state_sender,
+            dns_state_sender: open.dns_state_sender,
             checks,
             init_or_join_handle,
             join_request,
@@ -534,7 +524,6 @@ impl StartingMember {
         };
         Box::pin(gate.open_when_ready(&tasks, &stop_peers)).await;
         let new_name = datacenter::load_if_changed(&config)?;
-        let resignations = self.resignations;
         Ok(RunningNode {
             consensus,
             peer_pool,
@@ -542,9 +531,9 @@ impl StartingMember {
             http,
             stop_peers,
             supervisor,
-            admin_socket,
+            admin_socket: open.admin_socket,
             rejoin,
-            resignations,
+            resignations: self.resignations,
             new_name,
         })
     }

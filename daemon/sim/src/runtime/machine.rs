@@ -3,29 +3,9 @@
 //! A future runs on a machine if it is wrapped by [`on_machine`], or was spawned by such a future. All others use the true time.
 
 use super::instant::SimInstant;
-use super::scheduler;
+use super::scheduler::{self, Pause};
 use std::pin::pin;
 use std::task::{Poll, Waker};
-use std::time::Duration;
-
-#[derive(Default)]
-pub(super) struct Machine {
-    /// The total time of its past pauses, by which its clock is behind.
-    pub(super) clock_lag: Duration,
-    pause: Option<Pause>,
-}
-
-struct Pause {
-    began_at: SimInstant,
-    /// The tasks that have tried to run meanwhile.
-    waiting: Vec<Waker>,
-}
-
-impl Machine {
-    pub(super) fn read_clock(&self, true_time: SimInstant) -> SimInstant {
-        self.pause.as_ref().map_or(true_time, |pause| pause.began_at) - self.clock_lag
-    }
-}
 
 /// Runs a future with the clock of this machine, and only while the machine is not paused.
 pub(crate) async fn on_machine<F: Future>(id: u64, future: F) -> F::Output {

@@ -1,7 +1,6 @@
 //! Polls the tasks of a simulation in a fixed order. The clock advances only when no task can run.
 
 use super::instant::SimInstant;
-use super::machine::Machine;
 use futures_util::future::BoxFuture;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -41,6 +40,26 @@ pub(super) struct Scheduler {
     tasks: BTreeMap<u64, Task>,
     run_queue: VecDeque<u64>,
     woken: WokenTasks,
+}
+
+/// The clock of a machine, and whether it runs.
+#[derive(Default)]
+pub(super) struct Machine {
+    /// The total time of its past pauses, by which its clock is behind.
+    pub(super) clock_lag: Duration,
+    pub(super) pause: Option<Pause>,
+}
+
+pub(super) struct Pause {
+    pub(super) began_at: SimInstant,
+    /// The tasks that have tried to run meanwhile.
+    pub(super) waiting: Vec<Waker>,
+}
+
+impl Machine {
+    fn read_clock(&self, true_time: SimInstant) -> SimInstant {
+        self.pause.as_ref().map_or(true_time, |pause| pause.began_at) - self.clock_lag
+    }
 }
 
 struct Task {

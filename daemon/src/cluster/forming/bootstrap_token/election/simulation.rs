@@ -370,7 +370,7 @@ fn changing_network(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static st
     let node_count = if seed.is_multiple_of(4) { 3 } else { 2 };
     let host_count = if seed.is_multiple_of(5) { node_count } else { 2 * node_count - 1 };
     let mut world = World::new(seed, node_count, host_count, mutant);
-    world.unlisted_hosts = (node_count..host_count).filter(|_| world.random.random_bool(0.5)).collect();
+    world.unlisted_hosts = (world.random.random_range(node_count..=host_count)..host_count).collect();
     world.shake(true);
     world.firewalls.clear();
     world.start_all();
