@@ -14,6 +14,14 @@ fn send_ok(node: &Node, line: &str, body: &str) {
     assert_eq!(reply.status, 200, "{line}: {reply}");
 }
 
+/// Returns the error of a command whose precondition is not met.
+#[track_caller]
+fn refusal(node: &Node, line: &str) -> String {
+    let output = konsulctl::run(node, line);
+    assert_eq!(output.status.code(), Some(3), "{line}: {output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
 /// Returns the ids of the instances at this path below `/v1/health/service/`.
 fn instances(node: &Node, path: &str) -> Vec<String> {
     let rows: Vec<Value> = node.get(&format!("/v1/health/service/{path}")).unwrap().json();
@@ -55,7 +63,7 @@ fn a_restore_into_its_own_cluster_brings_back_only_the_named_services_and_querie
     let only = format!("{line} --only service:DB --only service:web --only query:near-db");
     assert!(konsulctl::run_ok(node, &format!("{only} --dry-run")).contains("service:db (deleted) db on outside"));
     for absent in ["service:absent", "service:consul", "query:absent"] {
-        let refused = konsulctl::run_failing(node, &format!("{only} --only {absent}"));
+        let refused = refusal(node, &format!("{only} --only {absent}"));
         assert!(refused.contains(&format!("the archive has no {absent}")), "{refused}");
     }
     assert_eq!(catalog(), before);
@@ -69,7 +77,7 @@ fn a_restore_into_its_own_cluster_brings_back_only_the_named_services_and_querie
     // An instance never returns without its check, and is critical until that has a result.
     let workers = format!("{line} --only service:worker");
     send_ok(node, "PUT /v1/agent/check/register", r#"{"Name":"w1-alive","ServiceID":"web","TTL":"1h"}"#);
-    assert!(konsulctl::run_failing(node, &workers).contains("now belongs to another service"));
+    assert!(refusal(node, &workers).contains("now belongs to another service"));
     send_ok(node, "PUT /v1/agent/check/deregister/w1-alive", "");
     konsulctl::run_ok(node, &workers);
     assert_eq!(instances(node, "worker"), ["w1", "w2"]);

@@ -340,7 +340,7 @@ fn a_deleted_tenant_returns_only_if_a_restore_names_it() {
     assert_eq!(documents(node).unwrap(), before, "nothing changes for verifiers");
     assert!(key_ids(node).contains(&jwt_part(&token(node, &secret), 0)["kid"].as_str().unwrap().to_owned()));
     assert_eq!(konsulctl::run_ok(node, "kv get later"), "1");
-    assert!(konsulctl::run_ok(node, &format!("{restore} --only tenant:acme")).contains("nothing was changed"));
+    assert!(konsulctl::run_ok(node, &format!("{restore} --only tenant:acme")).contains("Nothing was changed"));
 }
 
 /// Searches bytes for a factor of a published key's modulus, with which anyone could sign. First checks that the search finds a known

@@ -87,9 +87,10 @@ impl Scene {
         ]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         wait_until(words, || ensure(logged() > before, "not logged"));
-        let end_of_log = || self.cluster.nodes[0].status().map(|status| status.node.last_log_index);
+        // The status would ask the other members, and the step could end during that round trip.
+        let end_of_log = || self.cluster.nodes[0].metric("konsul_raft_last_log_index", "");
         // The commit has reached the leader, or two other steps have.
-        let wanted = end_of_log().unwrap() + if step == Step::Switch { 1 } else { 2 };
+        let wanted = end_of_log().unwrap() + if step == Step::Switch { 1.0 } else { 2.0 };
         wait_until("further entries", || ensure(end_of_log()? >= wanted, "fewer"));
         child
     }
@@ -249,7 +250,8 @@ fn after_a_power_cut_in_each_step_the_leader_deletes_what_the_restore_has_left()
         scene.wait_nothing_left_over();
         let error = String::from_utf8_lossy(&output.stderr);
         if !error.contains("the outcome of the restore is unknown") {
-            assert_eq!(output.status.success(), scene.is_restored(), "{step:?}: {error}");
+            // With 7, the power cut has interrupted the comparison.
+            assert_eq!(matches!(output.status.code(), Some(0 | 7)), scene.is_restored(), "{step:?}: {error}");
         }
         assert!(step == Step::Switch || scene.is_restored() == (step == Step::Sweep), "{step:?}");
     }
