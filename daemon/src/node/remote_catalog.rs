@@ -375,7 +375,7 @@ impl RemoteCatalog {
         self.upstream.confirmed_not_cloned().get_or_try_init(|| self.confirm_not_cloned()).await?;
         let mut command = Vec::new();
         write.encode(&mut command);
-        self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
+        self.call(Method::PUT, &format!("{}&chosen", write_path()), command).await.map(drop)
     }
 
     /// Writes over a separate connection, which works even if the channel or its threads fail. The cached rows change with the next poll.
@@ -385,7 +385,7 @@ impl RemoteCatalog {
             self.upstream.confirmed_not_cloned().get_or_try_init(|| self.confirm_not_cloned()).await?;
             let mut command = Vec::new();
             write.encode(&mut command);
-            let request = upstream::build_request(Method::PUT, "/v1/internal/agent/write", command);
+            let request = upstream::build_request(Method::PUT, &write_path(), command);
             let response =
                 channel_failure::send_without_channel(&self.upstream, request.expect("the path is valid")).await;
             let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))?;
@@ -478,8 +478,7 @@ impl Catalog for RemoteCatalog {
             );
             let mut command = Vec::new();
             write.encode(&mut command);
-            let path = format!("/v1/internal/agent/write?version={VERSION_MAX}");
-            let mut request = upstream::build_request(Method::PUT, &path, command).expect("the path is valid");
+            let mut request = upstream::build_request(Method::PUT, &write_path(), command).expect("the path is valid");
             let exchange = self.offer_difference(&mut request);
             let began = Instant::now();
             let response = Box::pin(self.send(request)).await?;
@@ -502,6 +501,10 @@ impl Catalog for RemoteCatalog {
     fn watch_health(&self, _own: &str, _service: Option<&str>) -> Box<dyn CatalogSubscription> {
         self.subscribe()
     }
+}
+
+fn write_path() -> String {
+    format!("/v1/internal/agent/write?version={VERSION_MAX}")
 }
 
 struct HostRowsSubscription(watch::Receiver<CachedHostRows>);
