@@ -10,6 +10,7 @@ mod direct_stream;
 mod half_close;
 mod head_memory;
 mod probe_thread;
+mod request_handler;
 mod shared_stream;
 mod target_escaper;
 mod timeouts;
@@ -20,14 +21,9 @@ pub use admin_socket::{AdminSocketError, bind as bind_admin_socket};
 use crate::checks::HostChecks;
 use crate::http::config::{AgentResources, ClusterHandles, HostContext, WaitingNode};
 use crate::http::context::{AgentNode, MemberContext, NodeState};
-use crate::http::limits::{LiveLimits, MemoryFull};
+use crate::http::limits::LiveLimits;
 use crate::http::pipeline::{self, RouteMetrics};
-use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
-use crate::http::protocol::error::ApiError;
-use crate::http::protocol::pace::PaceMeter;
-use crate::http::protocol::request_body::RequestBody;
-use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tasks::TaskTracker;
@@ -36,24 +32,19 @@ use abandoned::ClientSocket;
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
-use head_memory::HeadMemory;
-use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use probe_thread::ProbeThread;
+use request_handler::RequestHandler;
 use shared_stream::SharedStream;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use timeouts::{RequestHeadTimer, SendTimer, TimedStream};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
@@ -445,65 +436,6 @@ enum AllowedRequests {
     Probes,
 }
 
-/// Handles the requests of one connection that the HTTP library serves.
-struct RequestHandler<'c, S> {
-    server: &'c Server,
-    client: &'c Client,
-    stream: &'c SharedStream<S>,
-    head_memory: &'c HeadMemory,
-    allowed_requests: AllowedRequests,
-    /// Whether a part of the last request's body may be unread.
-    has_unread_body: AtomicBool,
-    pace: PaceMeter,
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static> RequestHandler<'_, S> {
-    /// Answers one request, unless it is a write whose client has given up. Sets `Connection: close` if no further request can follow.
-    async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
-        let _busy = self.stream.begin_request().await;
-        let is_write = !request.method().is_safe();
-        let has_body = !request.body().is_end_stream();
-        let has_waited = is_write && self.stream.inspect(|stream| stream.has_request_waited());
-        if has_waited && self.stream.inspect(S::has_input_ended) {
-            tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
-            let mut response = ApiError::given_up().to_response(false);
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            self.has_unread_body.store(has_body, Ordering::Relaxed);
-            return response;
-        }
-        let may_wait = !has_body && half_close::is_blocking_query(request.uri());
-        let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
-        // Reading the body would ask the client to send it.
-        let expects_continue = request.headers().contains_key(EXPECT);
-        let unread_body = has_body.then(UnreadBody::default);
-        let method = request.method().clone();
-        self.pace.mark_request(&method, request.headers_mut());
-        let check = (is_write && has_body).then(|| abandoned::check_at_end_of_body(self.stream.clone(), has_waited));
-        let request = request.map(|body| RequestBody::new(body, check));
-        let reply =
-            pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, unread_body.clone()));
-        let mut response = if is_write {
-            abandoned::watch_write(|| self.stream.inspect(S::has_input_ended), reply).await
-        } else if may_wait {
-            half_close::respond_while_connected(reply, self.stream.closed()).await
-        } else {
-            reply.await
-        };
-        self.pace.record_response(&method);
-        // The body of a refused request may still be on its way. The next request on this connection begins after it.
-        let is_unread = match unread_body.and_then(|unread_body| unread_body.take()) {
-            Some(unread_body) => expects_continue || !Box::pin(upload::drain_body(unread_body)).await,
-            None => false,
-        };
-        let is_refused = has_body && !response.status().is_success();
-        self.has_unread_body.store(is_unread || is_refused, Ordering::Relaxed);
-        if is_last || is_unread || self.head_memory.is_reserved() || self.server.stop.is_cancelled() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        response
-    }
-}
-
 /// Serves a connection with the HTTP library until it ends, times out, or the node stops. `before` has the bytes that were already read.
 async fn serve_connection<S>(
     server: Arc<Server>,
@@ -516,17 +448,9 @@ async fn serve_connection<S>(
 {
     let head_timer = RequestHeadTimer::new();
     let send_timer = SendTimer::new();
-    let head_memory = Arc::new(HeadMemory::new(server.host().limits.clone()));
-    let timed = TimedStream::new(before, stream.clone(), head_timer.clone(), head_memory.clone(), send_timer.clone());
-    let handler = RequestHandler {
-        server: &server,
-        client: &client,
-        stream: &stream,
-        head_memory: &head_memory,
-        allowed_requests,
-        has_unread_body: AtomicBool::new(false),
-        pace: PaceMeter::default(),
-    };
+    let handler = RequestHandler::new(&server, &client, &stream, allowed_requests);
+    let head_memory = handler.head_memory.clone();
+    let timed = TimedStream::new(before, stream.clone(), head_timer.clone(), head_memory, send_timer.clone());
     let service = service_fn(|request| {
         let handler = &handler;
         // The library may read the body before it polls the future, and those bytes do not belong to the head.
@@ -574,31 +498,7 @@ async fn serve_connection<S>(
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if let Some(full) = head_memory.refusal() {
-        server.refusal_metrics().memory_limit.inc();
-        let refusing = tokio::time::timeout(send_max, Box::pin(refuse_head(stream.clone(), full)));
-        server.force_close.run_until_cancelled(refusing).await;
-    } else if is_malformed || handler.has_unread_body.load(Ordering::Relaxed) {
-        server.force_close.run_until_cancelled(stream.linger()).await;
-    }
-}
-
-/// Answers a request whose head got no memory. The library cannot do that, because it has not parsed the request.
-async fn refuse_head<S: AsyncRead + AsyncWrite + Unpin>(
-    mut stream: SharedStream<S>,
-    full: MemoryFull,
-) -> io::Result<()> {
-    // The refusal would become a part of the previous response.
-    if stream.is_sending() {
-        return Ok(());
-    }
-    let error = ApiError::MemoryFull(full);
-    let mut message = direct::encode_head(&error.to_response(false), true)?;
-    message.extend_from_slice(error.to_string().as_bytes());
-    stream.write_all(&message).await?;
-    stream.shutdown().await?;
-    stream.linger().await;
-    Ok(())
+    server.force_close.run_until_cancelled(handler.finish(is_malformed)).await;
 }
 
 /// Returns the time limits for the head of a request, and for reading a response.
