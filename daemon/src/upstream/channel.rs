@@ -39,7 +39,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(2_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// A write is sent only if the server has responded within this time. Pings and heartbeats take seconds to notice a cut, and TCP would
 /// deliver the write when the network returns, perhaps after its client has written a newer value elsewhere.
-const SILENCE_BEFORE_WRITE_MAX: Duration = Duration::from_millis(700);
+const WRITE_SILENCE_THRESHOLD: Duration = Duration::from_millis(700);
 
 /// Carries requests to one server. Its connection closes when it is dropped and the last response is complete.
 pub(super) struct ServerChannel {
@@ -115,7 +115,7 @@ impl ServerChannel {
     }
 
     fn has_recent_response(&self) -> bool {
-        time_since_boot().saturating_sub(*lock(&self.responded_at)) < SILENCE_BEFORE_WRITE_MAX
+        time_since_boot().saturating_sub(*lock(&self.responded_at)) < WRITE_SILENCE_THRESHOLD
     }
 
     async fn test(&self) -> bool {

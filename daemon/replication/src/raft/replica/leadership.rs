@@ -40,15 +40,20 @@ pub(in crate::raft) struct Leadership {
     term: AtomicU64,
     leader: AtomicU64,
     /// The newest leader that has sent this node a message.
-    last_heard_leader: Mutex<Option<LeaderId>>,
-    /// The time at which its last message arrived, whether or not this node could process it.
-    message_arrived_at_ns: AtomicU64,
+    last_heard_leader: Mutex<Option<HeardLeader>>,
     /// The time at which this node last heard from a leader, or last led with the acknowledgement of a quorum.
     leader_heard_at_ns: AtomicU64,
     /// The time since which the leader has relied on entries that this node lacks; NEVER if its last message showed that it does not.
     log_conflict_since_ns: AtomicU64,
     /// Counts changes of leader, term and role.
     changes: watch::Sender<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct HeardLeader {
+    id: LeaderId,
+    /// The time at which its last message arrived, whether or not this node could process it.
+    arrived_at_ns: u64,
 }
 
 /// The acknowledgements of this leader.
@@ -85,7 +90,6 @@ impl Leadership {
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
             last_heard_leader: Mutex::new(None),
-            message_arrived_at_ns: AtomicU64::new(TIME_NEVER),
             leader_heard_at_ns: AtomicU64::new(TIME_NEVER),
             log_conflict_since_ns: AtomicU64::new(TIME_NEVER),
             changes: watch::Sender::new(0),
@@ -178,16 +182,16 @@ impl Leadership {
     /// is stalled, requests are sent to this leader nevertheless, which checks for itself whether it may answer.
     pub(in crate::raft) fn record_heard_leader(&self, leader: LeaderId) {
         let mut announced = lock(&self.last_heard_leader);
-        if Some(leader) >= *announced {
-            *announced = Some(leader);
-            self.message_arrived_at_ns.store(self.clock.now().as_nanos(), Ordering::Release);
+        if announced.is_none_or(|heard| leader >= heard.id) {
+            *announced = Some(HeardLeader { id: leader, arrived_at_ns: self.clock.now().as_nanos() });
         }
     }
 
     /// Returns whether messages of this leader arrive at present.
     pub(in crate::raft) fn hears(&self, leader: u64) -> bool {
-        lock(&self.last_heard_leader).is_some_and(|heard| heard.node_id == leader)
-            && self.age(&self.message_arrived_at_ns).is_some_and(|age| age < self.lease * 2)
+        let Some(heard) = *lock(&self.last_heard_leader) else { return false };
+        let silence_ns = self.clock.now().as_nanos().saturating_sub(heard.arrived_at_ns);
+        heard.id.node_id == leader && silence_ns < nanos(self.lease * 2)
     }
 
     /// Records whether a message of the leader conflicts with what this node acknowledged. Returns for how long this has been so.
@@ -231,7 +235,8 @@ impl Leadership {
         debug_assert!(metrics.current_term >= self.term.load(Ordering::Acquire), "the term never decreases");
         self.term.store(metrics.current_term, Ordering::Release);
         // A leader that this node has heard in a later term takes precedence over the one in the metrics.
-        let newer = lock(&self.last_heard_leader).filter(|leader| leader.term > metrics.current_term);
+        let newer =
+            lock(&self.last_heard_leader).map(|heard| heard.id).filter(|leader| leader.term > metrics.current_term);
         let leader = newer.map(|leader| leader.node_id).or(metrics.current_leader).unwrap_or(NO_NODE);
         let previous_leader = self.leader.swap(leader, Ordering::AcqRel);
         if previous_leader != leader && newer.is_some() {
