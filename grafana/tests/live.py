@@ -86,7 +86,7 @@ class Cluster:
         return [node["http"].removeprefix("http://") for node in self.nodes.values()]
 
     def ctl(self, *command, server=None):
-        servers = server or ",".join(node["http"] for node in self.nodes.values())
+        servers = server or ",".join(f"unix://{node['admin_socket']}" for node in self.nodes.values())
         line = [self.dir / "bin/konsulctl", "--server", servers, *command]
         return subprocess.run(line, capture_output=True, text=True, check=False)
 
@@ -113,7 +113,7 @@ class Cluster:
         self.env("add")
         agent = json.loads(self.env("json"))["nodes"][-1]
         token = json.loads(self.must("--json", "cluster", "generate-token", "--role", "agent"))["token"]
-        self.must("cluster", "join", token, server=agent["http"])
+        self.must("cluster", "join", token, server=f"unix://{agent['admin_socket']}")
         self.must("nodes", agent["name"])
         return agent["name"]
 
@@ -459,7 +459,7 @@ def snapshots(cluster, prometheus):
         # Without a new entry, the node would build no snapshot.
         cluster.ctl("kv", "put", "grafana/news", str(time.monotonic()))
         for name in late:
-            done = cluster.ctl("cluster", "snapshot", server=cluster.nodes[name]["http"])
+            done = cluster.ctl("cluster", "snapshot", server=f"unix://{cluster.nodes[name]['admin_socket']}")
             if done.returncode != 0:
                 raise Fault(f"no snapshot of {name}: {done.stderr}")
         return not late

@@ -58,9 +58,13 @@ read_mark() {
 http_port() { echo $((base + $1)); }
 rpc_port() { echo $((base + 50 + $1)); }
 http() { echo "http://127.0.0.1:$(http_port "$1")"; }
+admin_socket() { echo "$dir/n$1/data/admin.sock"; }
 
-# Runs konsulctl against node number $1.
+# Runs konsulctl against node number $1, as a client.
 ask() { "$bin/konsulctl" --server "$(http "$1")" --timeout 5s "${@:2}"; }
+
+# Runs konsulctl as the administrator of node number $1.
+administer() { "$bin/konsulctl" --server "unix://$(admin_socket "$1")" --timeout 60s "${@:2}"; }
 
 all_servers() {
   local i all=""

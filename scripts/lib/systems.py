@@ -119,6 +119,8 @@ class Konsul(System[H]):
     def __init__(self, servers: list[H], agents: list[H], programs: str, datacenter: str = "dc1") -> None:
         super().__init__(servers, agents)
         self.programs, self.datacenter = programs, datacenter
+        # Consul runs without access control, too. All hosts inherit this variable.
+        os.environ["KONSUL_CLUSTER_OPEN"] = "true"
 
     def konsulctl(self, *words: str) -> str:
         """Returns the output of a command."""

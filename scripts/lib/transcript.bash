@@ -28,7 +28,7 @@ masked() {
     s/\b[0-9.]+ ?(ms|s|seconds?|minutes?)\b/DURATION/g
     s/[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{12,}\b/ID/g
     s|/[^ ]*/konsul-demo\.[A-Za-z0-9]+|DIRECTORY|g
-    s/\b([Ii]ndex|[Tt]erm|node|TIME) +[0-9]+\b/\1 NUMBER/g
+    s/\b([Ii]ndex|[Tt]erm|node|user|TIME) +[0-9]+\b/\1 NUMBER/g
     s/^((present|set) [^ ]+) [0-9]+ /\1 NUMBER /
     s/^Leader +n[0-9] .*/Leader NODE/; s/follower of n[0-9]/follower of NODE/
     s/ +/ /g; s/ $//' "$1"

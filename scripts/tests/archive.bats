@@ -9,7 +9,7 @@ setup_file() { start_cluster 27500; }
 
 setup() {
   export KONSULCTL=$bin/konsulctl
-  KONSUL_HTTP_ADDR=$(servers)
+  KONSUL_HTTP_ADDR=$(admin_sockets)
   export KONSUL_HTTP_ADDR
   before=$BATS_TEST_TMPDIR/before
 }

@@ -42,11 +42,11 @@ setup_file() { start_cluster 26300; }
 @test "one more node waits to join, joins, and is gone again" {
   env_ add
   token=$(ctl --json cluster generate-token | jq -r .token)
-  n4=$(env_ json | jq -r '.nodes[3].http')
+  n4=unix://$(env_ json | jq -r '.nodes[3].admin_socket')
   "$STAGING_DIR/bin/konsulctl" --server "$n4" cluster join "$token"
   # The node learns of its own membership a moment later.
   until [[ $("$STAGING_DIR/bin/konsulctl" --server "$n4" cluster peers) == *n4* ]]; do sleep 0.1; done
-  "$STAGING_DIR/bin/konsulctl" --server "$(env_ json | jq -r '.nodes[0].http')" cluster remove n4
+  "$STAGING_DIR/bin/konsulctl" --server "unix://$(env_ json | jq -r '.nodes[0].admin_socket')" cluster remove n4
   run env_ drop n3
   [ "$status" -eq 2 ]
   env_ drop n4

@@ -21,6 +21,8 @@ teardown_file() { [[ ! -d $STAGING_DIR ]] || env_ reset; }
 
 servers() { env_ json | jq -r '[.nodes[].http] | join(",")'; }
 
-ctl() { "$STAGING_DIR/bin/konsulctl" --server "$(servers)" "$@"; }
+admin_sockets() { env_ json | jq -r '["unix://" + .nodes[].admin_socket] | join(",")'; }
+
+ctl() { "$STAGING_DIR/bin/konsulctl" --server "$(admin_sockets)" "$@"; }
 
 cluster_id() { ctl --json cluster status | jq -r .cluster_id; }

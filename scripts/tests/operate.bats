@@ -11,7 +11,7 @@ setup_file() {
 
 setup() {
   export KONSULCTL=$STAGING_DIR/bin/konsulctl XDG_STATE_HOME=$BATS_TEST_TMPDIR
-  KONSUL_HTTP_ADDR=$(servers)
+  KONSUL_HTTP_ADDR=$(admin_sockets)
   export KONSUL_HTTP_ADDR PATH=$STAGING_DIR/bin:$PATH
   kept=$BATS_FILE_TMPDIR/kept
 }
@@ -59,7 +59,7 @@ says() { # exit code, text
 }
 
 as_nobody() { # script, options
-  run setpriv --reuid=65534 --regid=65534 --clear-groups env "$root/scripts/$1" "${@:2}"
+  run setpriv --reuid=65534 --regid=65534 --clear-groups env KONSUL_HTTP_ADDR="$(servers)" "$root/scripts/$1" "${@:2}"
   echo "$output"
 }
 
@@ -238,7 +238,7 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   # While a majority exists, a recovery is refused.
   script recovery --config "$STAGING_DIR/n1.toml" --cluster "$id" "$STAGING_DIR/n2/data"
   [ "$status" -eq 3 ]
-  url=$(env_ json | jq -r '.nodes[0].http')
+  url=unix://$(env_ json | jq -r '.nodes[0].admin_socket')
   script recovery --config "$STAGING_DIR/n1.toml" --cluster "$id" --dead n2 --dead n3 --server "$url" \
     --start "chown -R --reference='$STAGING_DIR/n1' '$STAGING_DIR/n1'; . '$root/scripts/lib/staging.bash'; dir='$STAGING_DIR'; read_mark; start_node 1"
   says 0 "the node leads"

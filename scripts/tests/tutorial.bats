@@ -85,18 +85,22 @@ has_no_nodes() { ! find /proc/[0-9]*/exe -lname "$home/bin/konsuld" 2>/dev/null 
 
 is_ready() { "$home/bin/konsulctl" --server "$1" health --ready; }
 
-@test "the JSON of the demo names existing files, and a server joins, also where the path is too long for an admin socket" {
-  local dir json=$BATS_TEST_TMPDIR/json
-  dir=$home/$(printf 'long-%.0s' {1..22})
+@test "the JSON of the demo names existing files, and a server joins" {
+  local dir=$home/two json=$BATS_TEST_TMPDIR/json
   start_demo "$json" --keep --json --nodes 2 --dir "$dir" --port-base 22500
   wait_until jq --exit-status --slurp '.[0].nodes | length == 2' "$json"
   jq --raw-output '.nodes[] | .data_dir, .log, .config' "$json" | xargs ls -d
   jq --raw-output '.tls | .ca, .nodes[][]' "$json" | xargs ls
-  "$home/bin/konsulctl" --server "$(jq --raw-output '.nodes[0].http' "$json")" cluster generate-token >"$dir/token"
+  "$home/bin/konsulctl" --server "unix://$(jq --raw-output '.nodes[0].admin_socket' "$json")" cluster generate-token >"$dir/token"
   chmod a+r "$dir/token"
   "${as_user[@]}" "$home/bin/konsuld" --config "$dir/n3.toml" --set "cluster.join_token_file=$dir/token" 2>"$dir/n3.log" 3>&- &
   wait_until is_ready 127.0.0.1:22503
   stop_demo
   has_no_nodes
   [[ -d $dir/n3 ]]
+}
+
+@test "the demo refuses a path that is too long for an admin socket" {
+  run "${as_user[@]}" scripts/demo --bin bin --dir "$home/$(printf 'long-%.0s' {1..22})"
+  [[ $status -eq 2 && $output == *"choose a shorter one with --dir" ]]
 }

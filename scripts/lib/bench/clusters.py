@@ -170,7 +170,9 @@ class Konsul(ConsulApi):
         self.ctl = os.path.join(programs, "konsulctl")
         directory = os.path.join(work, name.lower())
         command = [os.path.join(ROOT, "scripts/demo"), "--keep", "--json", "--bin", programs, "--dir", directory]
-        self.demo = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        # The other systems run without access control, too.
+        environment = os.environ | {"KONSUL_CLUSTER_OPEN": "true"}
+        self.demo = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         try:
             line = self.demo.stdout and self.demo.stdout.readline()
         except BaseException:
@@ -199,6 +201,18 @@ class Konsul(ConsulApi):
     def disk(self, node: int) -> str:
         return str(self.nodes[node]["data_dir"])
 
+    def transfer_snapshot(self, *options: str) -> None:
+        """Runs curl on the admin socket of the leader, because backups are administration."""
+        curl = ["curl", "--silent", "--show-error", "--fail", "--max-time", str(LIMIT), "--noproxy", "*"]
+        socket_path = self.nodes[self.leader()]["admin_socket"]
+        subprocess.run([*curl, "--unix-socket", socket_path, *options, "http://localhost/v1/snapshot"], check=True)
+
+    def save(self, file: str) -> None:
+        self.transfer_snapshot("--output", file)
+
+    def restore(self, file: str) -> None:
+        self.transfer_snapshot("--upload-file", file, "--output", os.devnull)
+
     def wait_until_settled(self) -> None:
         # While a server prepares a segment of its log, every fourth write waits for another flush.
         while any(next(pathlib.Path(self.disk(node)).rglob("prepared.tmp"), None) for node in range(3)):
@@ -221,7 +235,7 @@ class Konsul(ConsulApi):
             # The node has lost its certificate with its data, so it joins like a new one, as soon as the leader misses the old one.
             token = os.path.join(directory, f"join-{node}.token")
             with open(token, "w", encoding="utf-8") as file:
-                generate = [self.ctl, "--server", self.urls[node - 1], "cluster", "generate-token"]
+                generate = [self.ctl, "--server", f"unix://{self.nodes[node - 1]['admin_socket']}", "cluster", "generate-token"]
                 subprocess.run(generate, stdout=file, stderr=subprocess.DEVNULL, check=True)
             command += ["--set", f"cluster.join_token_file={token}"]
         with open(os.path.join(directory, f"restart-{node}.log"), "a", encoding="utf-8") as log:
