@@ -2,7 +2,7 @@
 
 import { Refusal, ask, session } from './api.js';
 import { command, complain, complaint, facts, h, link, table, title } from './dom.js';
-import { UNNAMED, allowed, may, signIn, signOut, tokenName, whoNow } from './sign_in.js';
+import { UNNAMED, allowed, may, signIn, signOut, tokenCommand, tokenName, whoNow } from './sign_in.js';
 import { when } from './time.js';
 
 /** The token that applies to visitors without one. */
@@ -24,7 +24,7 @@ export async function access(view) {
   if (mode === 'off') {
     view.show(
       title('Anyone who opens this page can change everything'),
-      h('p', {}, 'Access control is off. To enable it, run this on a server:'),
+      h('p', {}, 'This cluster is open. To close it, run this on a server:'),
       command('sudo konsulctl acl enable'),
       h('p.quiet.below', {}, 'Add --watch to log what would be denied, without enforcing anything yet.'),
     );
@@ -116,8 +116,8 @@ function signInForm(view, permissions) {
       h('button.main', {}, 'Sign in'),
     ),
     h('h2', {}, 'No token?'),
-    h('p', {}, 'An administrator can create one on a server:'),
-    command('sudo konsulctl acl token create --policy app --description "team-shop"'),
+    h('p', {}, 'On a server, this command prints one that allows everything for eight hours:'),
+    tokenCommand(),
   ];
 }
 

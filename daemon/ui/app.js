@@ -19,7 +19,7 @@ import { keysOf } from './prefix.js';
 import { service } from './service.js';
 import { services } from './services.js';
 import { sessions } from './sessions.js';
-import { UNNAMED, may, renew, signOut, tokenName, who } from './sign_in.js';
+import { UNNAMED, may, renew, signInOffer, signOut, tokenName, who } from './sign_in.js';
 import { clock } from './time.js';
 import { tokens } from './tokens.js';
 
@@ -131,7 +131,7 @@ function failure(error) {
     if (isSilent) return [title('This node is not responding'), h('p', {}, 'Retrying every 2 seconds.')];
     return [title('Unexpected error in the web UI'), h('pre', {}, String(error))];
   }
-  const toSignIn = h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in'));
+  const toSignIn = signInOffer();
   if (error.reason === 'unknown-token') {
     return [title('Your token is unknown or has expired'), toSignIn];
   }

@@ -5,6 +5,7 @@ import { linked } from './datacenter.js';
 import { command, h, link, plural, state, steady, table, title } from './dom.js';
 import { live, pause } from './live.js';
 import { linkTable, picture } from './servers.js';
+import { signInOffer } from './sign_in.js';
 import { clock, when } from './time.js';
 import { by } from './value.js';
 
@@ -123,7 +124,7 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
         {},
         `You lack permission to see ${hidden.map(({ what, right }) => `${what} (${right})`).join(', ')}. `,
       ),
-      h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in')),
+      signInOffer(),
     ],
     h('h2', {}, 'Recent changes'),
     changes.length

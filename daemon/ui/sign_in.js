@@ -5,7 +5,7 @@
 
 import { NOBODY, PLACE, Refusal, ask, meet, ofBrowser, session, store } from './api.js';
 import { linked } from './datacenter.js';
-import { say } from './dom.js';
+import { command, h, link, say } from './dom.js';
 import { tokenLabel } from './value.js';
 
 const channel = new BroadcastChannel(PLACE);
@@ -37,6 +37,17 @@ async function ownToken() {
   await ask('internal/acl/authorize', { method: 'POST', body: '[]' });
   return UNNAMED;
 }
+
+/** Returns the link to the sign-in form. A visitor without a token also learns how to get one. */
+export const signInOffer = () =>
+  session.token
+    ? [h('p', {}, link('access', '', 'Use another token'))]
+    : [
+        h('p', {}, link('access', '', 'Sign in'), ' with the token that this command prints on a server:'),
+        tokenCommand(),
+      ];
+
+export const tokenCommand = () => command('sudo konsulctl ui');
 
 /** @param {Token} token */
 export const tokenName = ({ Description, AccessorID }) => tokenLabel(Description, AccessorID);

@@ -30,8 +30,8 @@ export async function backups(cluster, browser) {
   const restorable = { from: '2026-01-01T08:00:00.000Z', from_index: 1, until: '2026-01-02T09:00:00.000Z' };
   const { saved } = JSON.parse(await cluster.ask('GET', 'cluster/backup'));
   const report = { index: saved.index, bytes: saved.bytes, on_shelf: true, destination };
-  await cluster.ask('PUT', 'cluster/backup', { ...report, kind: 'saved' });
-  await cluster.ask('PUT', 'cluster/backup', { ...report, kind: 'verified', restorable });
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'saved' });
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'verified', restorable });
   await visit.page.reload();
   await visit.text(destination.location);
   await visit.text('Encrypted with age');

@@ -30,7 +30,6 @@ export async function outage(cluster, browser) {
     '--description',
     'on-call',
   ]);
-  cluster.token = token;
   const address = `${cluster.nodes[0].http}/ui/#/`;
   const contexts = [await newContext(browser), await newContext(browser, { bypassCSP: true })];
   const visit = await Visit.open(contexts[0], `${address}access/`);

@@ -28,6 +28,19 @@ async function withDefaultToken(cluster, context, address) {
   await cluster.ctl(['acl', 'policy', 'delete', 'host-default']);
 }
 
+/** The first page names the command that prints a token, and that token signs in. */
+async function fromFirstPage(cluster, browser, address) {
+  const context = await newContext(browser);
+  const visit = await Visit.open(context, address);
+  await visit.text('sudo konsulctl ui');
+  await visit.click('Sign in', 'link');
+  await visit.signIn(JSON.parse(await cluster.ctl(['ui', '--json'])).token);
+  await visit.click('Overview', 'link');
+  await visit.server(/^n1 /);
+  await visit.close();
+  await context.close();
+}
+
 export async function sign_in(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'app/color', 'blue']);
   const context = await newContext(browser);
@@ -38,6 +51,7 @@ export async function sign_in(cluster, browser) {
   await first.page.getByLabel('Token').waitFor();
   await first.text('Access control is in watch mode');
   await cluster.ctl(['acl', 'enable']);
+  await fromFirstPage(cluster, browser, address);
   // The browser reports the status 403 of the list, and of the wrong token.
   first.mayFail = true;
   await first.click('Keys', 'link');

@@ -26,7 +26,7 @@ export class Cluster {
   dir = join(scratch, 'cluster');
   portBase = PORT_BASE;
   datacenters = [];
-  /** With access control on, scripts/env needs a token to see that the cluster has started. */
+  /** The token of `ask`, while the cluster is closed. */
   token = undefined;
 
   /** Takes the directory with konsuld and konsulctl. */
@@ -36,8 +36,7 @@ export class Cluster {
 
   async env(...words) {
     const own = ['--dir', this.dir, '--bin', this.bin, '--port-base', String(this.portBase)];
-    const env = { ...process.env, KONSUL_HTTP_TOKEN: this.token };
-    return (await run(join(root, 'scripts/env'), [...own, ...words], { env })).stdout;
+    return (await run(join(root, 'scripts/env'), [...own, ...words])).stdout;
   }
 
   async start(...options) {
@@ -88,6 +87,13 @@ export class Cluster {
     const text = await answer.text();
     assert.ok(answer.ok, `${method} ${path}: ${answer.status} ${text}`);
     return text;
+  }
+
+  /** Like `ask`, through the admin socket of n1. */
+  async administer(method, path, body) {
+    const options = ['--silent', '--show-error', '--fail', '--noproxy', '*', '--request', method];
+    const request = ['--data', JSON.stringify(body), `http://localhost/v1/${path}`];
+    return (await run('curl', [...options, '--unix-socket', this.nodes[0].admin_socket, ...request])).stdout;
   }
 
   /** Registers services of a host that is not in the cluster: batch-0000, batch-0001 and so on. */

@@ -27,8 +27,7 @@ export async function tokens(cluster, browser) {
   await visit.click('All tokens and policies', 'link');
   const rows = visit.page.getByRole('table', { name: 'Tokens' }).locator('tbody tr');
   await rows.filter({ hasText: /^ledger.*role accounting$/ }).waitFor();
-  await rows.filter({ hasText: /^Initial management token.*global-management$/ }).waitFor();
-  assert.equal(await rows.filter({ hasText: 'bootstrap' }).count(), 0);
+  await rows.filter({ hasText: /^operator.*global-management$/ }).waitFor();
   await inspect(visit, 'tokens');
   assert.ok(!(await visit.page.content()).includes(own));
   await visit.page.getByLabel('Search tokens').fill('INVOICES');
@@ -43,7 +42,8 @@ export async function tokens(cluster, browser) {
   const received = (await Promise.all(bodies)).join();
   assert.ok(received.includes('invoices') && !secrets.some((secret) => received.includes(secret)));
 
-  // An operator who may read neither this key nor a host.
+  // An operator who may read neither this key nor a host, not even on localhost.
+  await cluster.ctl(['acl', 'enable', '--anonymous', 'none']);
   await cluster.ctl(['acl', 'policy', 'write', 'on-call', '-'], 'operator = "read"');
   const onCall = await create('on-call', '--policy', 'on-call');
   cluster.token = own;
@@ -59,6 +59,7 @@ export async function tokens(cluster, browser) {
   await limited.page.context().close();
   await cluster.ask('PUT', `session/destroy/${id}`);
   cluster.token = undefined;
+  await cluster.ctl(['acl', 'enable', '--anonymous', 'local']);
   await visit.close();
   await context.close();
   await cluster.ctl(['acl', 'disable']);
