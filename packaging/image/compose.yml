@@ -1,10 +1,13 @@
 # Three nodes of Konsul on one machine, to try it and to develop with it.
 #
+#   chmod 700 .    # join.token is a secret, and the containers can only read it if its own mode allows that
 #   docker load --input konsul-@VERSION@-image.tar
 #   docker run --rm --entrypoint konsulctl konsul:@VERSION@ cluster generate-token --bootstrap --nodes 3 >join.token
 #   docker compose up --wait
 #
-# Programs on this machine use http://127.0.0.1:8500.
+# Programs on this machine use http://127.0.0.1:8500, with a token:
+#
+#   docker compose exec n1 konsulctl acl token create --keys app/ --service app
 
 x-node: &node
   image: konsul:@VERSION@

@@ -13,5 +13,5 @@ konsul_settings: {}
 # Services of the host, each with the members of `service` in Consul's definitions, such as {name: web, port: 80}.
 konsul_services: []
 
-# Access control of the cluster: "off", "watch" or "on". Empty: unchanged.
+# Access control of the cluster: "off", "watch" or "on". Empty: unchanged, which is "on" in a new cluster.
 konsul_acl: ""

@@ -1,4 +1,4 @@
-# Reading the health needs no token, also while access control is on. A member that has just started is not ready for a moment.
+# Reading the health needs no token. A member that has just started is not ready for a moment.
 - name: Ask this host whether it has a cluster
   ansible.builtin.command: "{{ konsul_ask_for_health }}"
   register: konsul_health
