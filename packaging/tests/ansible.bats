@@ -121,9 +121,10 @@ finds_service() { on "$1" konsulctl services | grep --quiet web; }
   on 1 konsuld --check-config
 }
 
-@test "access control is switched on once" {
-  play --extra-vars konsul_acl=on
+@test "the cluster is closed, and its mode is changed once" {
   [[ $(on 3 konsulctl acl status --json | jq --raw-output .mode) == on ]]
-  play --extra-vars konsul_acl=on
+  play --extra-vars konsul_acl=watch
+  [[ $(on 3 konsulctl acl status --json | jq --raw-output .mode) == watch ]]
+  play --extra-vars konsul_acl=watch
   nothing_changed
 }

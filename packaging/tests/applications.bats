@@ -24,7 +24,6 @@ setup_file() {
   on 1 konsulctl cluster init
   for n in ${SERVERS#1}; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
   wait_until "the servers are healthy" 60 is_well
-  on 1 konsulctl acl enable >/dev/null
   on_each "4 5" join_as_agent
   on_each "$HOSTS" install_applications
 }
@@ -135,7 +134,7 @@ cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
 @test "the tasks need at most 45 lines, and no script but the wait for the start" {
-  (($(page_files . | wc --lines) + $(grep --count 'policy = ' "$PAGE_OF_RECIPES") <= 45))
+  (($(page_files . | wc --lines) + $(grep --count 'token create' "$PAGE_OF_RECIPES") <= 45))
   ! page_files . | grep --invert-match ' ExecStartPost=' | grep --word-regexp --extended-regexp 'jq|base64|sleep|sh|bash' || false
 }
 
@@ -144,13 +143,13 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   page_begin $MANUAL
   on_each "4 5" add_recipes
   from_page "4 5" /etc/konsul/services.d/worker.hcl
-  typed 1 "policy write web"
+  typed 1 "--keys web/"
   copy web.token 1 4 5
   typed "4 5" "enable --now konsul-watch@web"
-  typed 1 "policy write worker"
+  typed 1 "--keys worker/"
   copy worker.token 1 4 5
   typed "4 5" "restart worker"
-  typed 1 "policy write report"
+  typed 1 "--keys jobs/report"
   copy report.token 1 4 5
   typed "1 4 5" "enable --now report.timer"
   wait_until "the job has run" 30 has_periods 1
@@ -159,7 +158,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   typed 1 "services register --host" "s/10.0.0.7/$(address 254)/g"
   page_end
   for name in ${APPLICATIONS#web }; do
-    typed_again 1 1 "policy write web" "/kv put/d; $(names_of "$name")"
+    typed_again 1 1 "--keys web/" "/kv put/d; $(names_of "$name")"
     set_value "$name" first
     copy "$name.token" 1 4 5
     typed_again 2 "4 5" "enable --now konsul-watch@web" "$(names_of "$name")"
@@ -243,10 +242,11 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "a watch whose token has lost its permission is reported" {
-  on 1 konsulctl acl policy write web - <<<'key_prefix "web/" { policy = "deny" }'
+  local rules
+  rules=$(on 1 konsulctl acl policy show keys-web --json | jq --raw-output .Rules)
+  on 1 konsulctl acl policy write keys-web - <<<'key_prefix "web/" { policy = "deny" }'
   wait_until "that is a problem" 60 is_reported service/web-settings
-  page_begin $MANUAL
-  typed_again 1 1 "policy write web" '/policy write/!d'
+  on 1 konsulctl acl policy write keys-web - <<<"$rules"
   wait_until "everything works" 60 headline_is "Everything works"
   all_serve corrected
 }
@@ -302,8 +302,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
     LoadCredential=token:/etc/konsul/hardened.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token \
     'ExecStart=konsulctl lock jobs/hardened --once-per hardened.timer -- echo ran' | put_file 1 /etc/systemd/system/hardened.service
   printf '%s\n' '[Timer]' OnCalendar=2100-01-01 | put_file 1 /etc/systemd/system/hardened.timer
-  on 1 konsulctl acl policy write hardened - <<<'key "jobs/hardened" { policy = "write" } session_prefix "" { policy = "write" }'
-  on 1 konsulctl acl token create --policy hardened --description hardened | put_file 1 /etc/konsul/hardened.token 0600
+  on 1 konsulctl acl token create --keys jobs/hardened --description hardened | put_file 1 /etc/konsul/hardened.token 0600
   on 1 systemctl start hardened
   on 1 systemctl start hardened
   [[ $(on 1 grep --count '^ran$' /var/log/hardened) == 1 ]]
@@ -381,8 +380,9 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   is_served() { has_no_rollout && serves "$1" "$2" "$(active_host "$1")"; }
   lock_index() { on 1 konsulctl kv get "konsul/locks/$(unit_of "$1")" --json | jq --exit-status .LockIndex; }
   for name in nginx redis; do
-    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|konsul/locks/worker).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/$(unit_of $name)/; s/web/$name/g" |
-      on 1 konsulctl acl policy write $name -
+    # The lock has the name of the unit.
+    accessor=$(on 1 konsulctl acl token list --json | jq --raw-output --arg name $name '.[] | select(.Description == $name) | .AccessorID')
+    on 1 konsulctl acl token update "$accessor" --keys "$(unit_of $name)/"
     for n in 4 5; do add_standby_recipe $n $name; done
     wait_until "one $name is active" 60 active_host $name
     before=$(lock_index $name)

@@ -16,7 +16,8 @@ setup() {
   local emulator=(qemu-aarch64-static)
   # The emulator cannot map the 64 GiB that the state may have by default.
   konsuld=("${emulator[@]}" "$PROGRAMS/konsuld" --data-dir "$BATS_TEST_TMPDIR/data" --http 127.0.0.1:28500 --set storage.map_size=1GiB)
-  konsulctl=("${emulator[@]}" "$PROGRAMS/konsulctl" --server 127.0.0.1:28500)
+  konsuld+=(--set "http.admin_socket=$BATS_TEST_TMPDIR/admin.sock")
+  konsulctl=("${emulator[@]}" "$PROGRAMS/konsulctl" --server "unix://$BATS_TEST_TMPDIR/admin.sock")
   node=
 }
 

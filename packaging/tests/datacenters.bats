@@ -21,6 +21,8 @@ setup_file() {
   hosts_user /dev/null
   on_each "$HOSTS" install_konsul
   on_each "1 5" form_site_with_agent
+  # dc1 stays closed, and dc2 is open.
+  on 5 konsulctl acl disable
   on_each "4 8" start_web
 }
 
@@ -178,7 +180,8 @@ start_haproxy() {
 start_template() {
   guide_file /etc/consul-template.d/web.hcl >"$HOSTS_DIR/web.hcl"
   rm -f "$HOSTS_DIR/web.conf"
-  start_beside 4 template env --chdir="$HOSTS_DIR" ./consul-template -config web.hcl -kill-signal SIGTERM
+  start_beside 4 template env --chdir="$HOSTS_DIR" CONSUL_HTTP_TOKEN="$(<"$HOSTS_DIR/4/root/home/alice/app.token")" \
+    ./consul-template -config web.hcl -kill-signal SIGTERM
 }
 
 # Lets a host take its settings from dc2, with the check that the manual recommends.
@@ -234,6 +237,11 @@ print_time_until() {
   type_next "cluster link -"
   on 1 konsulctl cluster links --json | jq --exit-status "[.[0].outgoing.servers[].round_trip_ms] | length == 3 and min >= $ROUND_TRIP_MS"
   wait_until "the instance of dc2 passes" 30 resolves_to 8 web.service.consul 8
+  type_next "acl token create"
+  cp --preserve=all "$HOSTS_DIR"/{2,4}/root/home/alice/app.token
+  type_next export
+  # Each command gets a new shell.
+  grep --no-filename '^export ' "$HOSTS_DIR"/guide/*/command >>"$HOSTS_DIR/4/root/home/alice/.profile"
   type_next "services web"
   type_next web.service.dc2.consul
   type_next dc=dc2
@@ -272,19 +280,19 @@ print_time_until() {
 }
 
 @test "keys of the other site can be written only if the policy of the link allows it" {
-  run on 4 konsulctl kv put shared/color red --datacenter dc2
+  run as_alice 4 "konsulctl kv put shared/color red --datacenter dc2"
   [[ $status == 1 && $output == *"the policy of the link lacks permission"* ]]
   type_next "link-policy dc1 >"
   type_next key_prefix
   type_next --set
   type_next "kv put"
   [[ $(on 8 konsulctl kv get shared/color) == blue ]]
-  ! on 4 konsulctl kv get shared/color || false
+  ! as_alice 4 "konsulctl kv get shared/color" || false
 }
 
 @test "while the other site is lost, local requests work, and known names and consul-template keep the last response" {
   local start
-  load_begin 4
+  TOKEN=$(on 1 konsulctl acl token create --keys load/) load_begin 4
   # The new policy invalidates the earlier answers with the next heartbeat, which nothing reports. HAProxy then asks again.
   sleep 5
   allow_port_8300_of
@@ -292,7 +300,7 @@ print_time_until() {
   print_time_until "$start" "all servers know of the cut" link_is unreachable
   type_next "cluster links"
   on 1 konsulctl status | grep "link to dc2 is down"
-  run on 4 konsulctl services web --datacenter dc2
+  run as_alice 4 "konsulctl services web --datacenter dc2"
   [[ $status != 0 && $output == *"Remote DC has no server currently reachable"* ]]
   resolves_to 4 web.query.consul 4
   [[ $(beside 4 dig +short -p 8600 @127.0.0.1 _web._tcp.service.dc2.consul SRV) == *n8.node.dc2.consul. ]]
@@ -345,7 +353,7 @@ print_time_until() {
   wait_until "the gateway listens" 30 can_connect 1 $GATEWAY 8300
   type_next generate-token
   type_next --via
-  on 4 konsulctl kv put shared/color green --datacenter dc2
+  as_alice 4 "konsulctl kv put shared/color green --datacenter dc2"
   [[ $(on 8 konsulctl kv get shared/color) == green ]]
 }
 

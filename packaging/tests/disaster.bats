@@ -22,7 +22,6 @@ setup_file() {
     on "$n" systemctl restart konsul-archive
   done
   form_cluster
-  on 1 konsulctl acl enable >/dev/null
   on 1 konsulctl kv put app/secret hidden
   on 1 konsulctl kv forget app/secret --always
   on 1 konsulctl autopilot set --max-trailing-logs 500

@@ -21,7 +21,6 @@ setup_file() {
   on 1 systemctl stop nginx memcached haproxy postgresql postfix cron
   on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
-  on 1 konsulctl acl enable >/dev/null
   on_each "2 3" join_as_agent
   on_each "2 3" install_units
 }
@@ -96,7 +95,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   printf '%s\n' '[Unit]' 'ConditionPathExists=/run/konsul-lock/%N/held' >"$BATS_TEST_TMPDIR/socket.conf"
   for n in 2 3; do put_file $n /etc/systemd/system/activated.socket.d/lock.conf <"$BATS_TEST_TMPDIR/socket.conf"; done
   # One token serves all units.
-  typed_again 3 1 "policy write worker" 's|key "konsul/locks/worker"|key_prefix ""|'
+  typed_again 3 1 "--keys worker/" 's|--keys worker/|--keys konsul/locks/|'
   copy worker.token 1 2 3
   for n in 2 3; do
     for unit in $UNITS; do
@@ -110,7 +109,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
     on $n systemctl enable --now $UNITS
     wait_until "host 2 runs all units" 60 runs 2 $UNITS
   done
-  typed_again 5 1 "policy write report"
+  typed_again 5 1 "--keys jobs/report"
   copy report.token 1 2 3
   typed_again 6 "2 3" "enable --now report.timer"
   grep konsul-once@report.service "$TYPED"

@@ -10,7 +10,7 @@ setup_file() {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/1/root/root/konsul.deb"
   on 1 dpkg --install /root/konsul.deb
   wait_until "the host answers" 20 is_alive 1
-  on 1 konsulctl cluster init
+  on 1 konsulctl cluster init --open
 }
 
 teardown_file() {

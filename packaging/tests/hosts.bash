@@ -258,6 +258,9 @@ is_well() {
   return 1
 }
 
+# Prints a new management token of the cluster of host $1. A cluster that the last release has formed is closed first.
+management_token() { on "$1" konsulctl acl enable >/dev/null && on "$1" konsulctl acl token create --management; }
+
 is_alive() { on "$1" konsulctl health --live; }
 
 pid_of() { on "$1" systemctl show --property=MainPID --value konsul.service; }

@@ -12,6 +12,9 @@ setup_file() {
   hosts_up kh 2
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/konsul.deb"
   guide_begin production
+  # The secret of the token that the clients of these tests use.
+  TOKEN=$(</proc/sys/kernel/random/uuid)
+  export TOKEN
 }
 
 teardown_file() {
@@ -130,6 +133,7 @@ install_deb() {
   wait_until "the cluster is healthy" 60 is_well
   on 2 konsulctl kv put color blue
   [[ $(on 3 konsulctl kv get color) == blue ]]
+  on 1 konsulctl acl token create --keys load/ --keys color --secret-file - <<<"$TOKEN"
 }
 
 # bats test_tags=gate
@@ -200,10 +204,10 @@ answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "ht
   printf '\n[https]\nlisten = ["10.77.0.1:8501"]\n' >>"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"
   on 1 systemctl restart konsul.service
   wait_until "the cluster is healthy" 60 is_well
-  ip netns exec "$HOSTS_NAME-2" curl --silent --fail http://10.77.0.1:8500/v1/kv/color?raw | grep --quiet blue
+  ip netns exec "$HOSTS_NAME-2" curl --silent --fail "http://10.77.0.1:8500/v1/kv/color?raw&token=$TOKEN" | grep --quiet blue
   on 1 systemctl is-active konsul-https.socket
   on 1 konsulctl ca export >"$BATS_TEST_TMPDIR/ca.pem"
-  ip netns exec "$HOSTS_NAME-2" curl --silent --fail --cacert "$BATS_TEST_TMPDIR/ca.pem" https://10.77.0.1:8501/v1/kv/color?raw |
+  ip netns exec "$HOSTS_NAME-2" curl --silent --fail --cacert "$BATS_TEST_TMPDIR/ca.pem" "https://10.77.0.1:8501/v1/kv/color?raw&token=$TOKEN" |
     grep --quiet blue
 }
 
@@ -225,7 +229,7 @@ answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "ht
   on 1 sed --in-place '/^\[Resolve\]/a DNSSEC=yes' /etc/systemd/resolved.conf
   resolve_names 1
   on 1 resolvectl dnssec | grep '^Global: yes'
-  ip netns exec "$HOSTS_NAME-1" curl --silent --fail --request PUT http://127.0.0.1:8500/v1/catalog/register \
+  on 1 curl --silent --fail --unix-socket /run/konsul/admin.sock --request PUT http://localhost/v1/catalog/register \
     --data '{"Node":"web-1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}'
   [[ $(on 1 getent hosts web.service.consul) == "10.1.0.1 "*web.service.consul* ]]
   names_begin
@@ -547,13 +551,13 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
 }
 
 # bats test_tags=gate
-@test "Install for production: access control, an agent, and encrypted backups in a bucket" {
+@test "Install for production: an application's token, an agent, and encrypted backups in a bucket" {
   local recipient
   host_make 4
   HOSTS=4 hosts_user /dev/null
   download 4 "$(echo "$PACKAGES"/konsul_*.deb)"
   bucket_begin
-  type_section "Enable access control"
+  type_section "Give an application its token"
   type_section "Store backups off-host" age-keygen
   recipient=$(age-keygen -y "$(home 4)/konsul-backup.key")
   EXAMPLES=$(jq --raw-output '"s|YOUR_KEY_ID|\(.access_key_id)|; s|YOUR_SECRET|\(.secret_access_key)|; s|https://s3.example.net|\(.endpoint)|"' \
@@ -606,11 +610,10 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   local TOKEN n
   TOKEN=$(</proc/sys/kernel/random/uuid)
   export TOKEN
-  # The guide comes before this test, because it shows the first management token.
   on 1 konsulctl acl disable
   for n in 1 2 3; do load_begin "$n"; done
   names_begin
-  on 1 konsulctl acl enable --watch >/dev/null
+  on 1 konsulctl acl enable --watch
   wait_until "host 2 has seen what it would refuse" 30 lacks_key 2 load/
   on 2 konsulctl acl refusals --as-policy | on 1 konsulctl acl policy write load -
   # The secret is the one that the program already uses.

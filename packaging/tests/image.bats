@@ -111,11 +111,12 @@ end_alone() {
 
 from_outside() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' "${@:2}" "http://$(address 1):8500/$1"; }
 
-@test "one container answers others only with the variable of the manual" {
+@test "one container answers others only with the variables of the manual" {
   run_alone
   ! from_outside health/ready || false
   end_alone
-  run_alone "$(sed --quiet 's/^\$ docker run .* --env \([^ ]*\) .*/\1/p' "$REPO/daemon/docs/applications.md")"
+  # shellcheck disable=SC2046 # several variables
+  run_alone $(grep '^\$ docker run ' "$REPO/daemon/docs/applications.md" | grep --only-matching 'KONSUL_[^ ]*')
   from_outside health/ready
   [[ $(from_outside v1/kv/color --request PUT --data blue) == true ]]
   end_alone
@@ -137,8 +138,11 @@ from_outside() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' "${@
   [[ $(inside 1 /usr/bin/konsulctl cluster status --json | jq '.members | length') == 3 ]]
 }
 
-@test "clients reach the containers, and each container has the data of the others" {
-  [[ $(ip netns exec "$SWITCH" curl --silent --fail --request PUT --data blue "http://$(address 1):8500/v1/kv/color") == true ]]
+@test "clients with a token reach the containers, and each container has the data of the others" {
+  local token
+  ! from_outside v1/kv/color --request PUT --data blue || false
+  token=$(inside 1 /usr/bin/konsulctl acl token create --keys color)
+  [[ $(from_outside v1/kv/color --request PUT --data blue --header "X-Consul-Token: $token") == true ]]
   [[ $(inside 3 /usr/bin/konsulctl kv get color) == blue ]]
 }
 

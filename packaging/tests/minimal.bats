@@ -31,9 +31,9 @@ doctor_is_content() {
   token=$(documented 1 "sudo konsulctl cluster generate-token --uses 2")
   for n in 2 3; do documented "$n" "sudo konsulctl cluster join -" <<<"$token"; done
   wait_until "the cluster is healthy" 60 is_well
-  documented 2 "konsulctl cluster status"
-  documented 2 "konsulctl kv put app/color blue"
-  [[ $(as_alice 3 "konsulctl kv get app/color") == blue ]]
+  documented 2 "sudo konsulctl cluster status"
+  documented 2 "sudo konsulctl kv put app/color blue"
+  [[ $(as_alice 3 "sudo konsulctl kv get app/color") == blue ]]
   as_alice 1 "sudo systemctl reload konsul"
   on "$(leader_host)" systemctl start konsul-backup.service
 }
@@ -42,7 +42,6 @@ doctor_is_content() {
   local n recipient listen
   recipient=$(age-keygen 2>/dev/null | age-keygen -y)
   listen=$(grep --only-matching 'listen = [^ ]*' "$REPO/daemon/docs/production.md" | cut --delimiter=\\ --fields=1)
-  documented 1 "sudo konsulctl acl enable"
   documented 1 "sudo konsulctl ca export >konsul-ca.pem"
   for n in 1 2 3; do
     install "$(command -v age)" "$HOSTS_DIR/$n/root/usr/bin/"

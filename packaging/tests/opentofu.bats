@@ -54,7 +54,7 @@ change_and_destroy() {
 @test "OpenTofu creates, changes and destroys its objects, and its plan is empty after each change" {
   install_from "$PACKAGES" 2
   on 2 konsulctl cluster init
-  workspace 2 "$(on 2 konsulctl acl enable)"
+  workspace 2 "$(management_token 2)"
   on 2 konsulctl kv put other 1
   wait_until "the server is in its catalog" 30 eval 'get catalog/services | grep consul'
   before=$(objects)

@@ -95,10 +95,10 @@ make_rpm() {
     documented "$n" "sudo konsulctl cluster join -" "echo $token | sudo konsulctl cluster join -"
   done
   wait_until "the cluster is healthy" 60 is_well
-  run documented 2 "konsulctl cluster status"
+  run documented 2 "sudo konsulctl cluster status"
   [[ $status -eq 0 && $output == *n1* && $output == *n2* && $output == *n3* ]]
   wait_until "host 3 reports its role" 20 tells_its_part 3
-  as_alice 2 "konsulctl kv put color blue"
+  as_alice 2 "sudo konsulctl kv put color blue"
 }
 
 @test "backups: only the leader saves an archive, and the host that has it tests it" {
@@ -234,7 +234,7 @@ END
     failures[n]=$(metric "$n" failures_total)
   done
   saved=$(on 2 konsulctl snapshot status --json | jq .saved.index)
-  as_alice 2 "konsulctl kv put color blue"
+  as_alice 2 "sudo konsulctl kv put color blue"
 
   # The leader reports its new settings first. Otherwise another server would save in its place, too.
   leader=$(leader_host)

@@ -97,10 +97,12 @@ minute_after_last_line() {
   ((left <= 0)) || sleep "$left"
 }
 
+# form_cluster [OPTION...]: forms a cluster of hosts 1 to 3, with these options of `cluster init`.
+# shellcheck disable=SC2120 # most callers have none
 form_cluster() {
   local n
   wait_until "host 1 answers" 20 is_alive 1
-  on 1 konsulctl cluster init
+  on 1 konsulctl cluster init "$@"
   for n in 2 3; do
     wait_until "host $n answers" 20 is_alive "$n"
     on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -

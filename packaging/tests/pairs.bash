@@ -43,14 +43,14 @@ page_service() {
   grep '^service { name = "worker"' "$REPO/daemon/docs/applications.md" | sed "s/\"worker\"/\"${1//@/}\"/; s/worker\.service/$1.service/g"
 }
 
-# Forms the cluster, with access control, and gives hosts 2 and 3 both services. They know nothing of Konsul yet.
+# Forms the cluster, and gives hosts 2 and 3 both services. They know nothing of Konsul yet.
 pairs_up() {
   export HOSTS="1 2 3" PYTHONDONTWRITEBYTECODE=1
   hosts_up "$1"
   on_each "$HOSTS" stop_packaged_services
   PACKAGES=${2:-$PACKAGES} on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
-  TOKEN=$(on 1 konsulctl acl enable)
+  TOKEN=$(management_token 1)
   export TOKEN
   on_each "2 3" join_as_agent
   on_each "2 3" install_pairs
@@ -98,8 +98,11 @@ give_token() {
   for n in 2 3; do put_file $n "/etc/konsul/$1.token" 0600 <<<"$token"; done
 }
 
-# page_rules NAME: prints the rules of the manual's recipe.
-page_rules() { grep --only-matching 'key "konsul/locks/worker".*}' "$REPO/daemon/docs/applications.md" | sed "s/worker/$1/"; }
+# page_rules NAME: prints the rules that a pair needs, which are among those of the manual's `--keys NAME/`.
+page_rules() {
+  echo "key \"konsul/locks/$1\" { policy = \"write\" }" \
+    'session_prefix "" { policy = "write" } service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+}
 
 # Follows the recipe for both services, with a check of the application. Host 2 becomes active.
 guard_pairs() {

@@ -1,6 +1,7 @@
 #!/usr/bin/env bats
 # Three servers and an agent go from the package of the last release to this one, back, and forward again, and finalize, under load.
 # PREVIOUS_PACKAGES is the directory with that package. `scripts/test deploy` runs it.
+# The cluster is closed. previous_sites.bats also has an open one.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -49,6 +50,7 @@ takes_over() {
   [[ $(on 2 konsulctl kv get round) == "$BATS_TEST_NUMBER" ]]
   [[ $(on 2 konsulctl services web) == *n4*passing* ]]
   on 1 konsulctl cluster compare
+  [[ $(on 1 konsulctl acl status --json | jq --raw-output .mode) == on ]]
   on 1 konsulctl snapshot verify "$archive"
   on 2 grep --quiet '^# Edited.$' /etc/konsul/konsul.toml
   on 1 cmp - /etc/konsul/konsul.toml <"$REPO/packaging/konsul.toml"

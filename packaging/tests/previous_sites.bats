@@ -2,7 +2,7 @@
 # shellcheck disable=SC2016 # the inner shell expands its own words
 # Two linked clusters with a standby pair go from the last release to this one, back, and forward again, and finalize, under load.
 # PREVIOUS_PACKAGES is the directory with its package. `scripts/test deploy` runs it.
-# dc1 has the servers 1, 4 and 5, and the pair on the agents 2 and 3. dc2 has the servers 6 to 8.
+# dc1 is closed, and has the servers 1, 4 and 5, and the pair on the agents 2 and 3. dc2 is open, and has the servers 6 to 8.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -58,7 +58,8 @@ goes_unnoticed() {
   local before n client=$BATS_TEST_TMPDIR/client
   before=$(property 2 InvocationID worker)
   client_begin
-  for n in 1 2 6; do load_begin $n; done
+  for n in 1 2; do load_begin $n; done
+  TOKEN='' load_begin 6
   "$@"
   for n in 1 2 6; do load_end $n; done
   end_left_running
@@ -83,6 +84,8 @@ roll_to() {
   done
 }
 
+is_reported_open() { [[ $(on "$1" konsulctl status --json) == *cluster_open* ]]; }
+
 finalize() {
   local n
   for n in 1 6; do
@@ -105,6 +108,10 @@ finalize() {
 
 @test "they do not notice finalizing, and the pair still hands over" {
   goes_unnoticed finalize
+  # The open cluster is reported until its operator confirms that.
+  wait_until "dc2 is reported as open" 30 is_reported_open 6
+  on 6 konsulctl acl disable
+  wait_until "that is no longer a problem" 30 eval '! is_reported_open 6'
   event
   on 2 systemctl stop worker
   serves_within 30 3 worker

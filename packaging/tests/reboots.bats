@@ -19,7 +19,7 @@ setup_file() {
   on 1 konsulctl cluster init
   for n in 2 3; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
   wait_until "the servers are healthy" 60 is_well
-  TOKEN=$(on 1 konsulctl acl enable)
+  TOKEN=$(management_token 1)
   export TOKEN
   on_each "${HOSTS#1 2 3 }" join_as_agent
   on_each "$WEB" start_web

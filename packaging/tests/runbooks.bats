@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# Runbooks as they are typed: on hosts with the package, by a user who needs sudo, with access control on. Hosts 1 to 3 are the first site,
+# Runbooks as they are typed: on hosts with the package, by a user who needs sudo, on a closed cluster. Hosts 1 to 3 are the first site,
 # host 4 is a learner in the second one, and host 6 runs Consul. On host 5, an agent, an application reads, writes and resolves all the time.
 # `scripts/test typed` runs it.
 # The tests depend on each other and run in this order.
@@ -24,7 +24,8 @@ setup_file() {
   on 1 sed --in-place "s/^listen = .*/listen = [\"127.0.0.1:8500\", \"$(address 1):8500\"]/" /etc/konsul/konsul.toml
   on 1 sh -c "systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul"
   for n in 1 2 3 4; do use_bucket "$n"; done
-  form_cluster
+  # The first page closes the cluster.
+  form_cluster --open
   on 1 konsulctl cluster generate-token --role learner | on 4 konsulctl cluster join -
   on 5 install --mode=0644 /dev/stdin /etc/konsul/services.d/web.hcl <<<$'service {\n  name = "web"\n  port = 80\n}'
   on 5 systemctl reload konsul
@@ -170,6 +171,7 @@ has_archived() {
 @test "Leave Konsul" {
   local key
   key=$(last_write)
+  as_alice 1 "umask 077; sudo konsulctl acl token create --management >konsul.token"
   copy konsul.token 1 6
   page_begin leave-konsul
   typed 6 "kv list" s/consul1/127.0.0.1/

@@ -4,8 +4,7 @@
 # Gives host $1 a unit that knows nothing of Konsul, and the manual's drop-in for a standby.
 standby_begin() {
   local root=$HOSTS_DIR/$1/root
-  echo 'key "konsul/locks/worker" { policy = "write" } session_prefix "" { policy = "write" }' | on 1 konsulctl acl policy write worker -
-  on 1 konsulctl acl token create --policy worker >"$root/etc/konsul/worker.token"
+  on 1 konsulctl acl token create --keys worker/ >"$root/etc/konsul/worker.token"
   cp "$root/usr/bin/sleep" "$root/usr/local/bin/napping"
   install <(printf '%s\n' '#!/bin/sh' 'exec napping infinity') "$root/usr/local/bin/worker"
   printf '%s\n' '[Service]' ExecStart=/usr/local/bin/worker '[Install]' WantedBy=multi-user.target >"$root/etc/systemd/system/worker.service"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # A cluster without TLS moves to certificates of the operator's CA by environment variables. It then grows in each way that there is, and takes
-# each way back. Clients write all the time. `scripts/test tls` runs it.
+# each way back. Clients write all the time. The cluster is closed, as is the one that is built again. `scripts/test tls` runs it.
 # The tests depend on each other and run in this order.
 
 export HOSTS="1 2 3 4"
@@ -16,7 +16,8 @@ setup_file() {
     on "$n" mkdir --parents /etc/konsul/certs /etc/systemd/system/konsul.service.d
     on "$n" sh -c "printf '[node]\nname = \"node$n\"\n' >>/etc/konsul/konsul.toml"
   done
-  export PREVIOUS=$REPO/target/previous/debug/konsuld CURRENT=$HOSTS_DIR/4/root/usr/bin/konsuld
+  TOKEN=$(</proc/sys/kernel/random/uuid)
+  export TOKEN PREVIOUS=$REPO/target/previous/debug/konsuld CURRENT=$HOSTS_DIR/4/root/usr/bin/konsuld
 }
 
 # Writes new keys through the first three hosts in turn, and lists those that were acknowledged.
@@ -25,7 +26,8 @@ setup() {
   local number=0 key
   while sleep 0.1; do
     key=written/$BATS_TEST_NUMBER-$((++number))
-    if ip netns exec "$HOSTS_NAME-$((number % 3 + 1))" curl --silent --fail --max-time 2 --request PUT --data x "127.0.0.1:8500/v1/kv/$key"; then
+    if ip netns exec "$HOSTS_NAME-$((number % 3 + 1))" curl --silent --fail --max-time 2 --request PUT --data x \
+      "127.0.0.1:8500/v1/kv/$key?token=$TOKEN"; then
       echo "$key" >>"$HOSTS_DIR/acknowledged"
     fi
   done >/dev/null 2>&1 3>&- &
@@ -49,7 +51,7 @@ assert_no_write_lost() {
 }
 
 assert_has_keys() {
-  on 1 curl --silent --fail 'localhost:8500/v1/kv/written/?keys' | jq --raw-output '.[]' | sort >"$BATS_TEST_TMPDIR/found"
+  on 1 curl --silent --fail --unix-socket /run/konsul/admin.sock 'localhost/v1/kv/written/?keys' | jq --raw-output '.[]' | sort >"$BATS_TEST_TMPDIR/found"
   [[ -s $1 && -z $(comm -23 "$1" "$BATS_TEST_TMPDIR/found") ]]
 }
 
@@ -121,6 +123,10 @@ remove_node4() {
   done
   wait_until "the cluster is healthy" 60 is_well
   switch_program "$CURRENT"
+  # That version forms an open cluster.
+  on 1 konsulctl acl enable --watch --anonymous discovery
+  on 1 konsulctl acl token create --keys written/ --secret-file - <<<"$TOKEN"
+  on 1 konsulctl acl enable
 
   on 1 sh -c 'cd /root && /usr/share/konsul/scripts/generate-certs.sh --cluster-name prod --nodes 3'
   on 1 sh -c 'cd /root && /usr/share/konsul/scripts/generate-certs.sh --cluster-name prod --nodes 4'
@@ -203,7 +209,7 @@ remove_node4() {
     on 4 install -D --mode=0600 /dev/stdin /etc/credstore/join-token <"$BATS_TEST_TMPDIR/${method%% *}.token"
     on 4 systemctl restart konsul
     wait_until "host 4 is an agent" 30 is_ready 4
-    on 4 konsulctl kv put "found/${method%% *}" yes
+    on 4 env KONSUL_HTTP_TOKEN="$TOKEN" konsulctl kv put "written/found/${method%% *}" yes
     on 1 konsulctl cluster remove node4
     wait_until "node4 has stopped" 30 is_stopped 4
   done

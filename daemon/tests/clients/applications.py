@@ -13,14 +13,6 @@ from frame import ClientTest, Go, Maven, Npm, until
 from frame.cluster import own_port
 
 SOURCES = pathlib.Path(__file__).resolve().with_suffix("")
-RULES = """
-key_prefix "config/" { policy = "read" }
-key "leader" { policy = "write" }
-node_prefix "" { policy = "read" }
-service_prefix "" { policy = "read" }
-service "shop" { policy = "write" }
-session_prefix "" { policy = "write" }
-"""
 
 
 class Journey:
@@ -28,7 +20,7 @@ class Journey:
 
     nodes = 3
     has_agents = True
-    access = ()
+    access = ("--keys=config/", "--keys=leader", "--service=shop")
     settings = {"storage.log_prealloc": "1MiB"}
     environment = os.environ
 
@@ -68,8 +60,6 @@ class Journey:
 
     def test_the_application_misses_no_change_and_never_sees_an_empty_or_older_state(self):
         self.log, self.expected = self.scratch / "application.log", []
-        self.node.put("/v1/acl/policy", {"Name": "shop", "Rules": RULES})
-        token = self.cluster.konsulctl("acl", "token", "create", "--policy=shop")
         self.write("/v1/kv/config/shop/color", b"blue")
         self.add_instance(1)
         until("the instance passes", lambda: self.node.get("/v1/health/service/web?passing"))
@@ -80,7 +70,7 @@ class Journey:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**self.environment, "CONSUL_HTTP_ADDR": self.node.address, "CONSUL_HTTP_TOKEN": token},
+                env={**self.environment, "CONSUL_HTTP_ADDR": self.node.address, "CONSUL_HTTP_TOKEN": self.token},
             )
         self.addCleanup(self.application.wait)
         self.addCleanup(self.application.kill)

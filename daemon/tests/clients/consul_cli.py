@@ -22,13 +22,13 @@ class WithConsul(ClientTest):
 
 
 class ConsulTokens(WithConsul):
-    """`consul acl …`, from the first token on."""
+    """`consul acl …`, with a management token."""
+
+    access = ()
 
     def test_the_cli_manages_tokens_policies_and_roles(self):
-        self.assertIn("ACL support disabled", self.consul("acl", "token", "list", code=1))
-        self.cluster.administer("/v1/acl/mode", {"mode": "watch"})
-        root = json.loads(self.consul("acl", "bootstrap", "-format=json"))["SecretID"]
-        self.node.put(f"/v1/acl/mode?token={root}", {"mode": "on"})
+        root = self.node.token
+        self.assertIn("403", self.consul("acl", "bootstrap", code=1))
         self.assertIn("Permission denied", self.consul("kv", "put", "app/a", "1", code=1))
 
         # `consul lock` first requests the name of the agent.
@@ -53,6 +53,21 @@ class ConsulTokens(WithConsul):
         self.consul("acl", "role", "delete", "-name=deploy", token=root)
         self.consul("acl", "policy", "delete", "-name=app", token=root)
         self.assertNotIn("app", self.consul("acl", "policy", "list", token=root))
+
+
+class ConsulApplication(WithConsul):
+    """The commands of an application, with the token that the manual creates for it."""
+
+    access = ("--keys=web/", "--service=web")
+
+    def test_one_token_allows_keys_locks_the_service_and_the_catalog(self):
+        self.consul("kv", "put", "web/color", "blue", token=self.token)
+        self.assertEqual(self.consul("kv", "get", "-recurse", "web/", token=self.token), "web/color:blue\n")
+        self.consul("lock", "web/lock", "true", token=self.token)
+        self.consul("services", "register", "-name=web", "-port=80", token=self.token)
+        until("the service is in the catalog", lambda: "web" in self.consul("catalog", "services", token=self.token))
+        self.assertIn("403", self.consul("kv", "put", "other", "1", token=self.token, code=1))
+        self.assertIn("403", self.consul("kv", "export", "web/", code=1))
 
 
 class ConsulLogin(WithConsul):
@@ -260,7 +275,7 @@ class ConsulCommandLine(WithConsul):
 
 
 class ConsulOperator(WithConsul):
-    """`consul operator` and `consul snapshot`, with a token: without one, an agent refuses them."""
+    """`consul operator` and `consul snapshot`, with a management token."""
 
     access = ()
 

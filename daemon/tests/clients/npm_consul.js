@@ -21,18 +21,18 @@ async function keys() {
 
 async function transactions() {
   const value = Buffer.from("1").toString("base64");
-  const done = await consul.transaction.create([{ KV: { Verb: "set", Key: "txn/a", Value: value } }]);
-  assert.equal(done.Results[0].KV.Key, "txn/a");
-  const refused = consul.transaction.create([{ KV: { Verb: "check-not-exists", Key: "txn/a" } }]);
+  const done = await consul.transaction.create([{ KV: { Verb: "set", Key: "app/txn", Value: value } }]);
+  assert.equal(done.Results[0].KV.Key, "app/txn");
+  const refused = consul.transaction.create([{ KV: { Verb: "check-not-exists", Key: "app/txn" } }]);
   await assert.rejects(refused, /conflict/i);
 }
 
 async function watch() {
-  const watched = consul.watch({ method: consul.kv.get, options: { key: "watched" } });
+  const watched = consul.watch({ method: consul.kv.get, options: { key: "app/watched" } });
   await once(watched, "change");
   // Asked for before the write: the news may arrive before the answer to the write.
   const change = once(watched, "change");
-  await consul.kv.set("watched", "1");
+  await consul.kv.set("app/watched", "1");
   const [entry] = await change;
   assert.equal(entry.Value, "1");
   watched.end();

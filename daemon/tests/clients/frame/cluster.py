@@ -87,6 +87,8 @@ class Node:
         self.process = None
         # The tests have all permissions.
         self.token = ""
+        # Whether a cluster that this node forms is open.
+        self.is_open = True
 
     def configure(self, peers, settings):
         """Writes the configuration; `{n}` in a setting is the number of the node."""
@@ -103,6 +105,7 @@ class Node:
     def start(self):
         # konsuld rejects unknown variables with the prefix of its configuration.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KONSUL_")}
+        environment["KONSUL_CLUSTER_OPEN"] = json.dumps(self.is_open)
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
                 [self.program, "--config", self.config], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
@@ -150,9 +153,11 @@ class Cluster:
     With agents, each server has one beside it for the clients, and the servers have certificates of their own.
     """
 
-    def __init__(self, directory, count=1, settings=None, has_agents=False):
+    def __init__(self, directory, count=1, settings=None, has_agents=False, is_open=True):
         settings = settings or {}
         self.servers = [Node(number, directory) for number in range(1, count + 1)]
+        for server in self.servers:
+            server.is_open = is_open
         has_agents = has_agents or os.environ.get(AGENT)
         self.agents = [Node(server.number, directory, "-agent") for server in self.servers] if has_agents else []
         self.nodes = self.agents or self.servers
@@ -185,32 +190,10 @@ class Cluster:
         node.start()
         until(f"{node.name} is ready", node.is_ready)
 
-    def administer(self, path, body):
-        """Sends a request as an administrator of the host."""
-        # By its name alone: the address of a socket holds 107 bytes.
-        subprocess.run(
-            [
-                "curl",
-                "--silent",
-                "--fail-with-body",
-                "--unix-socket",
-                "admin.sock",
-                "--request",
-                "PUT",
-                "--data",
-                json.dumps(body),
-                f"http://localhost{path}",
-            ],
-            cwd=self.servers[0].data,
-            stdout=subprocess.DEVNULL,
-            timeout=10,
-            check=True,
-        )
-
     def konsulctl(self, *words):
         """Returns the output of a command that runs with all permissions."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("KONSUL_", "CONSUL_"))}
-        environment |= {"KONSUL_HTTP_ADDR": self.servers[0].url, "CONSUL_HTTP_TOKEN": self.servers[0].token}
+        environment |= {"KONSUL_HTTP_ADDR": f"unix://{self.servers[0].data}/admin.sock"}
         done = subprocess.run(
             [ROOT / "target/debug/konsulctl", *words],
             env=environment,
@@ -225,8 +208,9 @@ class Cluster:
         return done.stdout.strip()
 
     def guard(self):
-        """From now on, what a token does not allow is refused."""
-        root = self.konsulctl("acl", "enable", "--server", f"unix://{self.servers[0].data}/admin.sock")
+        """Closes the cluster if it is open, and gives the requests of the tests a management token."""
+        self.konsulctl("acl", "enable")
+        root = self.konsulctl("acl", "token", "create", "--management", "--description=Initial Management Token")
         for node in [*self.servers, *self.agents]:
             node.token = root
 

@@ -18,6 +18,8 @@ def key_of(token):
 class IssuerTest(ClientTest):
     """A tenant `acme` with a client `web`, whose tokens are for `orders`."""
 
+    access = ()
+
     @classmethod
     def setUpClass(cls):
         super().setUpClass()

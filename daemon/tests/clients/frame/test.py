@@ -20,8 +20,8 @@ class ClientTest(unittest.TestCase):
     has_agents = False
     # Configuration keys of the nodes, for example {"dns.listen": ["127.0.0.{n}:8600"]}.
     settings = {}
-    # Client permissions, as options of `konsulctl acl token create`. The nodes then refuse everything else, and `token` is the secret
-    # of the client. With None, access control is off.
+    # Client permissions, as options of `konsulctl acl token create`. The cluster is then closed, and `token` is the secret of the
+    # client. With None, the cluster is open.
     access = None
     token = ""
 
@@ -29,7 +29,7 @@ class ClientTest(unittest.TestCase):
     def setUpClass(cls):
         # This directory is below the one that `run` removes in any case.
         cls.scratch = pathlib.Path(tempfile.mkdtemp(prefix=cls.__name__))
-        cls.cluster = Cluster(cls.scratch, cls.nodes, cls.settings, cls.has_agents)
+        cls.cluster = Cluster(cls.scratch, cls.nodes, cls.settings, cls.has_agents, is_open=cls.access is None)
         cls.addClassCleanup(cls.cluster.stop)
         cls.node = next(iter(cls.cluster.nodes), None)
         if cls.access is not None:

@@ -121,6 +121,7 @@ func settings(config *testutil.TestServerConfig) []string {
 		"storage.log_prealloc=0",
 		"storage.ballast=0",
 		"log.level=warn",
+		"cluster.open=true",
 	}
 	if config.Datacenter != "" {
 		all = append(all, "http.datacenter="+config.Datacenter)
@@ -155,27 +156,20 @@ func prepare(adminSocket string, config *testutil.TestServerConfig) error {
 		}
 		time.Sleep(25 * time.Millisecond)
 	}
+	if !config.ACL.Enabled {
+		return nil
+	}
 	setMode := func(mode string) error {
-		// As in Consul, every client may administer a cluster without access control.
-		_, err := admin.Raw().Write("/v1/acl/mode", map[string]string{"mode": mode, "administration": "everyone"}, nil, nil)
+		_, err := admin.Raw().Write("/v1/acl/mode", map[string]string{"mode": mode}, nil, nil)
 		return err
 	}
-	if !config.ACL.Enabled {
-		return setMode("off")
-	}
-	// Before its first token, a cluster can only watch.
+	// The tests that have no token expect Consul's default policy, which allows everything.
 	secret := config.ACL.Tokens.InitialManagement
 	if err := setMode("watch"); err != nil || secret == "" {
 		return err
 	}
-	first, _, err := admin.ACL().Bootstrap()
-	if err != nil {
-		return err
-	}
-	if err := importToken(client.HttpClient, api.ACLToken{SecretID: secret, Policies: first.Policies}); err != nil {
-		return err
-	}
-	if _, err := admin.ACL().TokenDelete(first.AccessorID, nil); err != nil {
+	management := api.ACLToken{SecretID: secret, Policies: []*api.ACLTokenPolicyLink{{Name: "global-management"}}}
+	if err := importToken(client.HttpClient, management); err != nil {
 		return err
 	}
 	return setMode("on")

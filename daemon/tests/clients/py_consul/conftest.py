@@ -90,14 +90,9 @@ def consul_port(consul_instance):
 
 @pytest.fixture
 def acl_consul_instance(consul_instance, tmp_path_factory):
-    """A node that refuses what a token does not allow, and its first token under the name that these tests know."""
-    cluster = Cluster(pathlib.Path(tmp_path_factory.mktemp("guarded")), settings=SETTINGS)
+    """A closed cluster, and a management token with the name that these tests know."""
+    cluster = Cluster(pathlib.Path(tmp_path_factory.mktemp("guarded")), settings=SETTINGS, is_open=False)
     node = cluster.nodes[0]
-    cluster.administer("/v1/acl/mode", {"mode": "watch"})
-    first = node.put("/v1/acl/bootstrap")
-    token, accessor = first["SecretID"], first["AccessorID"]
-    described = {"Description": "Initial Management Token", "Policies": [{"Name": "global-management"}]}
-    node.put(f"/v1/acl/token/{accessor}?token={token}", described)
-    node.put(f"/v1/acl/mode?token={token}", {"mode": "on"})
-    yield consul_instance._replace(port=int(node.address.split(":")[1])), token
+    cluster.guard()
+    yield consul_instance._replace(port=int(node.address.split(":")[1])), node.token
     cluster.stop()
