@@ -32,7 +32,10 @@ use konsul_api::{
     number::to_u64,
     time::rfc3339,
 };
-use std::{fs, path::Path, time::Duration};
+use std::{collections::HashSet, fs, path::Path, time::Duration};
+
+/// Holds the log after the point in time, which shows the tokens that were revoked since.
+const LATER_SEGMENTS_DIR: &str = "later";
 
 /// The point in time to restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,6 +57,8 @@ pub(crate) struct RestoreSource<'s> {
     /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the destination
     /// already.
     pub(crate) is_cross_cluster: bool,
+    /// Whether tokens that the log revokes after the point in time are left out.
+    pub(crate) keeps_revocations: bool,
     /// The user's options that a suggested command repeats, each after a space.
     pub(crate) options_for_hints: &'s str,
 }
@@ -71,6 +76,7 @@ impl<'s> RestoreSource<'s> {
             konsuld,
             may_query_node: true,
             is_cross_cluster: false,
+            keeps_revocations: false,
             options_for_hints: "",
         }
     }
@@ -363,6 +369,14 @@ impl PointInTimeSearch<'_> {
         let dir = ScratchDir::create_in(scratch_dir())?;
         let log = self.backups.log_after(base_archive, self.target);
         let damaged_segments = self.fetch_segments(&log, dir.path()).await?;
+        if self.source.keeps_revocations && self.target != RestoreTarget::Latest {
+            let mut later = self.backups.log_after(base_archive, RestoreTarget::Latest);
+            let fetched: HashSet<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
+            later.segments.retain(|segment| !fetched.contains(segment.name.as_str()));
+            let later_dir = dir.path().join(LATER_SEGMENTS_DIR);
+            fs::create_dir(&later_dir).with_context(|| format!("create {}", later_dir.display()))?;
+            Box::pin(self.fetch_segments(&later, &later_dir)).await?;
+        }
         let out = dir.path().join("then.kbs");
         let mut reply = self.run_konsuld_replay(archive, dir.path(), &out);
         if let Err(error) = &reply
@@ -409,6 +423,9 @@ impl PointInTimeSearch<'_> {
     fn run_konsuld_replay(&self, archive: &ArchiveFile, dir: &Path, out: &Path) -> anyhow::Result<ReplayResponse> {
         let mut command = self.source.konsuld.archive_command("replay", archive)?;
         command.arg("--segments").arg(dir).arg("--out").arg(out);
+        if dir.join(LATER_SEGMENTS_DIR).exists() {
+            command.arg("--later-segments").arg(dir.join(LATER_SEGMENTS_DIR));
+        }
         match self.target {
             RestoreTarget::Time(ms) => {
                 command.arg("--to-time-ms").arg(ms.to_string());

@@ -36,15 +36,20 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create a new cluster with this node as its first server
-    #[command(after_help = "If the node has an admin socket, as it does when installed from a package, administering \
-        the cluster requires `sudo konsulctl` on one of its hosts.\n\n\
+    #[command(
+        after_help = "The cluster is closed: root on a server may do everything, a token what it says, and other \
+        clients may only look up services on their own host. `konsulctl acl token create` lets an application in.\n\n\
                             Examples:\n  sudo konsulctl cluster init\n  \
                             sudo konsulctl cluster init --datacenter dc2\n  \
-                            sudo konsulctl cluster init && sudo konsulctl cluster generate-token")]
+                            sudo konsulctl cluster init && sudo konsulctl cluster generate-token"
+    )]
     Init {
         /// Name of the datacenter, which hosts adopt when they join; linked clusters need different names [default: dc1]
         #[arg(long, value_name = "NAME")]
         datacenter: Option<String>,
+        /// Let every client read and write keys and services without a token; for tests and laptops
+        #[arg(long)]
+        open: bool,
     },
     /// Join this node to a cluster, as a server or an agent depending on the token
     #[command(
@@ -203,7 +208,7 @@ pub(crate) enum SnapshotAction {
 
 pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
-        ClusterCommand::Init { datacenter } => init_or_join::init(datacenter.as_deref(), context).await,
+        ClusterCommand::Init { datacenter, open } => init_or_join::init(datacenter.as_deref(), open, context).await,
         ClusterCommand::Join { node_id: Some(name), address: Some(address), .. } => {
             init_or_join::add_node(name, address, context).await
         }

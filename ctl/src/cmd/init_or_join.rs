@@ -6,6 +6,7 @@ use crate::{
     cluster,
     context::Context,
     exit::{Exit, usage_error},
+    host::program,
 };
 use anyhow::bail;
 use konsul_api::{
@@ -20,8 +21,9 @@ use tokio::time::{sleep, timeout};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) async fn init(datacenter: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::new("/v1/cluster/init").with_optional_param("datacenter_name", datacenter);
+pub(super) async fn init(datacenter: Option<&str>, is_open: bool, context: &Context) -> anyhow::Result<Exit> {
+    let path =
+        Path::new("/v1/cluster/init").with_optional_param("datacenter_name", datacenter).with_flag("open", is_open);
     let request = ApiRequest::post(path).extend_timeout(JOIN_TIMEOUT);
 
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
@@ -85,7 +87,22 @@ pub(super) async fn join(token: &str, via: Vec<String>, context: &Context) -> an
     if is_new_agent && !cluster::wait_for_agent(&context.client).await {
         context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
     }
+    if is_new_agent {
+        close_peer_port(context);
+    }
     context.output.print_result(&entered, || describe_joined(&entered))
+}
+
+/// Stops the socket for other nodes, which systemd has opened before this host became an agent. Later boots leave it closed.
+fn close_peer_port(context: &Context) {
+    const UNIT: &str = "konsul-rpc.socket";
+    let is_local = context.client.servers() == [server::ServerAddress::Unix(server::ADMIN_SOCKET.into())];
+    let is_open = is_local && program::run("systemctl", &["is-active", "--quiet", UNIT]).is_ok();
+    if is_open && program::run("systemctl", &["--no-ask-password", "stop", UNIT]).is_err() {
+        context
+            .output
+            .warn(&format!("an agent needs no port for other nodes; close it with `sudo systemctl stop {UNIT}`"));
+    }
 }
 
 fn describe_joined(entered: &JoinedResponse) -> String {

@@ -133,7 +133,7 @@ pub(crate) enum Command {
     Agent(node::AgentCommand),
     /// Print the OpenAPI document of the server's API
     Openapi,
-    /// Show how to open the web UI
+    /// Show how to open the web UI; with sudo on a server, also print a token for eight hours
     Ui,
     /// Create certificates for TLS between nodes
     #[command(subcommand)]

@@ -1,4 +1,4 @@
-//! `konsulctl ui`: the two ways to open the web page in a browser.
+//! `konsulctl ui`: the two ways to open the web UI in a browser, and a token to sign in with.
 
 use crate::{
     client::{
@@ -8,8 +8,9 @@ use crate::{
     context::Context,
     exit::Exit,
 };
-use konsul_api::acl::{Mode, ModeResponse};
+use konsul_api::acl::{Mode, ModeResponse, Token};
 use serde::Serialize;
+use serde_json::json;
 use std::net::IpAddr;
 
 /// The commands and addresses that open the page.
@@ -21,20 +22,49 @@ struct UiAccessMethods {
     local: String,
     /// The page over the network, if `https.listen` is set.
     https: String,
+    /// The secret of a new management token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
 }
 
 pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     // Fails with the reason if the page is switched off.
     drop(context.client.send_expecting_success(&ApiRequest::get("/ui/")).await?.bytes().await?);
-    let ways = access_methods(&context.client.servers()[0], &server::host_name());
-    let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
-    let is_open = match access {
-        // Watch mode refuses nothing, so it counts as open.
-        Ok(access) => access.mode != Mode::On,
-        // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
-        Err(_) => true,
-    };
-    context.output.print_result(&ways, || describe(&ways, is_open, server::sudo_prefix()))
+    let mut ways = access_methods(&context.client.servers()[0], &server::host_name());
+    // A host that is in no cluster yet cannot answer.
+    let mode = context.client.get::<ModeResponse>("/v1/acl/mode").await.ok().map(|access| access.mode);
+    let sudo = server::sudo_prefix();
+    let mut sign_in = String::new();
+    if mode != Some(Mode::Off) {
+        if mode.is_some() && matches!(context.client.servers(), [ServerAddress::Unix(_)]) {
+            ways.token = create_token(context).await?;
+        }
+        sign_in = match &ways.token {
+            Some(token) => {
+                format!("\n\nSign in with this token, which allows everything for eight hours:\n\n   {token}")
+            }
+            None => "\n\nTo get a token for signing in, run this on a server:\n\n   sudo konsulctl ui".to_owned(),
+        };
+    }
+    // Watch mode refuses nothing, so it counts as open.
+    let is_open = matches!(mode, Some(Mode::Off | Mode::Watch));
+    context.output.print_result(&ways, || describe(&ways, is_open, sudo) + &sign_in)
+}
+
+/// Creates a management token that is named after the person. Returns `None` on an agent, whose administrators may not do that.
+async fn create_token(context: &Context) -> anyhow::Result<Option<String>> {
+    let person = ["SUDO_USER", "USER"].into_iter().find_map(|name| std::env::var(name).ok());
+    let person = person.unwrap_or_else(|| format!("uid {}", rustix::process::geteuid().as_raw()));
+    let wanted = json!({
+        "Description": format!("{person} (web UI)"),
+        "Policies": [{ "Name": "global-management" }],
+        "ExpirationTTL": "8h",
+    });
+    match context.client.send_for_json::<Token>(&ApiRequest::put("/v1/acl/token").json(&wanted)?).await {
+        Ok(token) => Ok(Some(token.secret_id)),
+        Err(error) if error.status() == Some(403) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// `this_host`: the name of the host that runs this command, for servers that are named by an address on loopback or a socket.
@@ -52,11 +82,12 @@ fn access_methods(server: &ServerAddress, this_host: &str) -> UiAccessMethods {
         ssh: format!("ssh -L {port}:127.0.0.1:{port} {host}"),
         local: format!("http://localhost:{port}/ui/"),
         https: format!("https://{}:8501/ui/", if host.contains(':') { format!("[{host}]") } else { host.to_owned() }),
+        token: None,
     }
 }
 
 fn describe(ways: &UiAccessMethods, is_open: bool, sudo: &str) -> String {
-    let UiAccessMethods { ssh, local, https } = ways;
+    let UiAccessMethods { ssh, local, https, .. } = ways;
     let acl_warning = if is_open {
         format!(
             "Access control is not enforced, so everybody in the network could then change everything.\n   \

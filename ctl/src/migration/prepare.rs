@@ -218,7 +218,8 @@ impl SetupEffects for LiveSetupEffects<'_> {
                     Some(token) => {
                         ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest::with_token(token, Vec::new()))?
                     }
-                    None => ApiRequest::post("/v1/cluster/init"),
+                    // The cluster adopts Consul's mode: the next step closes it if Consul has access control.
+                    None => ApiRequest::post("/v1/cluster/init?open"),
                 };
                 form_or_join_cluster(&request.extend_timeout(START_TIMEOUT), konsul).await
             }

@@ -42,7 +42,7 @@ const COMMAND_EQUIVALENTS: [(&str, &str); 35] = [
     ("top", "konsulctl cluster status"),
     ("endpoint", "konsulctl cluster check"),
     ("ps", "konsulctl services"),
-    ("acl bootstrap", "sudo konsulctl acl enable"),
+    ("acl bootstrap", "sudo konsulctl acl token create --management"),
 ];
 /// Verbs that tools use for the same operation. The first one that exists is suggested.
 const VERB_SYNONYMS: [&[&str]; 5] = [
@@ -255,7 +255,7 @@ mod tests {
             ("konsulctl kv get -recurse app", "two dashes: --recurse"),
             ("konsulctl kv cas a b -modify-index=7", "two dashes: --index"),
             ("konsulctl kv rm a", "`konsulctl kv delete`"),
-            ("konsulctl acl bootstrap", "`sudo konsulctl acl enable`"),
+            ("konsulctl acl bootstrap", "`sudo konsulctl acl token create --management`"),
             ("konsulctl endpoint health", "`konsulctl cluster check`"),
             ("konsulctl problems", "`konsulctl status`"),
             ("konsulctl locks", "`konsulctl sessions list`"),

@@ -252,26 +252,15 @@ impl Mode {
     }
 }
 
-/// The clients that may change members, restore, and read backups while access control is off.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum AdminAccess {
-    /// Every client.
-    #[default]
-    Everyone,
-    /// Administrators of a host, on its admin socket.
-    Hosts,
-}
-
 /// `PUT /v1/acl/mode`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModeRequest {
     /// The new mode.
     pub mode: Mode,
-    /// The clients that may administer the cluster while the mode is off. Default: unchanged.
+    /// Whether DNS, and clients on the host that they ask, may look up hosts and services without a token. Default: unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub administration: Option<AdminAccess>,
+    pub local_lookup: Option<bool>,
     /// Whether a list of keys requires the level `list`. Default: unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_list: Option<bool>,
@@ -282,11 +271,14 @@ pub struct ModeRequest {
 pub struct ModeResponse {
     /// The mode of the cluster.
     pub mode: Mode,
-    /// Whether the first token was created.
+    /// Whether access control was ever enabled.
     pub bootstrapped: bool,
-    /// The clients that may administer the cluster while the mode is off.
+    /// Whether DNS, and clients on the host that they ask, may look up hosts and services without a token.
     #[serde(default)]
-    pub administration: AdminAccess,
+    pub local_lookup: bool,
+    /// Whether an operator has chosen to run the cluster without access control.
+    #[serde(default)]
+    pub open_confirmed: bool,
     /// Whether a list of keys requires the level `list`.
     #[serde(default)]
     pub key_list: bool,
@@ -346,6 +338,12 @@ pub struct AgentEnforcedPermissions {
     pub expires_ms: u64,
     /// Whether a list of keys requires the level `list`.
     pub lists_apart: bool,
+    /// Whether the client may also look up hosts and services, without the output of their checks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local_lookup: bool,
+    /// Whether a list of which the client may see nothing is refused, because the client has no token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_token: bool,
     /// The merged rules of all policies that apply to the token.
     pub rules: Vec<AgentEnforcedRule>,
 }

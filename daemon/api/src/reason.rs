@@ -49,6 +49,8 @@ pub enum ProblemReason {
     FormerDatacenterNamed,
     /// Access tokens that were created for more than a day expire soon.
     TokenExpiring,
+    /// Access control is not enforced, and no operator has confirmed that.
+    ClusterOpen,
     /// A voter has other values than the others for keys that should be equal.
     SettingsDiffer,
     /// The certificate of a node expires soon, or has expired.
@@ -199,6 +201,8 @@ const FORMER_DATACENTER_NAMED: Remedy = on_any_server(Quorum, "access-denied.md"
     .advice("give them the new name as the runbook shows, then check");
 const TOKEN_EXPIRING: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl acl token list")
     .advice("give their clients new tokens, and delete the old ones; to list them");
+const CLUSTER_OPEN: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl acl enable --help")
+    .advice("close it, or confirm with `acl disable` that it stays open; to see how");
 const SETTINGS_DIFFER: Remedy = on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
     .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run");
 const CERTIFICATE_EXPIRING: Remedy = on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul");
@@ -258,6 +262,7 @@ impl ProblemReason {
             Self::DatacenterDiffers => DATACENTER_DIFFERS,
             Self::FormerDatacenterNamed => FORMER_DATACENTER_NAMED,
             Self::TokenExpiring => TOKEN_EXPIRING,
+            Self::ClusterOpen => CLUSTER_OPEN,
             Self::SettingsDiffer => SETTINGS_DIFFER,
             Self::CertificateExpiring => CERTIFICATE_EXPIRING,
             Self::CaExpiring => CA_EXPIRING,

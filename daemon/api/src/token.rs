@@ -80,6 +80,7 @@ pub struct Token {
     purpose: Purpose,
     secret: Secret,
     contacts: Vec<String>,
+    /// Whether the number of nodes has a leading zero. With it, a founder of 1.1.0 restricts administration to its admin socket.
     is_local_admin_only: bool,
 }
 
@@ -199,7 +200,6 @@ impl Token {
             LINK_PREFIX => (Purpose::Link { ca_pin: parse_ca_pin(third)? }, second),
             _bootstrap => (Purpose::Bootstrap { node_count: parse_node_count(second)? }, third),
         };
-        // A leading zero in the number of nodes marks this restriction.
         let is_local_admin_only = *kind == BOOTSTRAP_PREFIX && second.starts_with('0');
         Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_local_admin_only })
     }
@@ -230,11 +230,6 @@ impl Token {
     /// Returns the purpose of the token.
     pub fn purpose(&self) -> Purpose {
         self.purpose
-    }
-
-    /// Returns whether a cluster that forms with this token restricts its administration to the administrators of its hosts.
-    pub fn is_local_admin_only(&self) -> bool {
-        self.is_local_admin_only
     }
 
     /// Returns the addresses of the cluster's nodes that the token contains, as `host:port`.

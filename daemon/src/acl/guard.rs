@@ -1,5 +1,7 @@
 //! The permissions of one client as of one view of the state.
 
+pub(super) mod lookup;
+
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
@@ -110,6 +112,18 @@ struct Enforcement {
     link_policy: Option<Arc<ResolvedToken>>,
     /// Whether a list left out elements that the client may not see.
     has_filtered_results: Arc<AtomicBool>,
+    lookup: Lookup,
+}
+
+/// What a client may look up in the catalog.
+#[derive(Debug, Clone)]
+enum Lookup {
+    /// What its token allows.
+    ByToken,
+    /// All hosts and services that its token does not deny. `own`: the permissions of the token alone.
+    Local { own: Permissions },
+    /// What the anonymous token allows. If that is nothing, the client is refused, because an empty list would look like an answer.
+    NeedsToken,
 }
 
 #[derive(Debug, Clone)]
@@ -136,6 +150,7 @@ impl AclGuard {
             watch_mode,
             link_policy: None,
             has_filtered_results: Arc::default(),
+            lookup: Lookup::ByToken,
         }))
     }
 
@@ -148,8 +163,14 @@ impl AclGuard {
             expires_ms: 0,
             modify_index: policy.modify_index,
         });
-        let has_filtered_results = Arc::default();
-        AclGuard(Some(Enforcement { token, index, watch_mode: None, link_policy: Some(policy), has_filtered_results }))
+        AclGuard(Some(Enforcement {
+            token,
+            index,
+            watch_mode: None,
+            link_policy: Some(policy),
+            has_filtered_results: Arc::default(),
+            lookup: Lookup::ByToken,
+        }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
@@ -163,7 +184,9 @@ impl AclGuard {
             expires_ms: permissions.expires_ms,
             modify_index: Index::ZERO,
         };
-        AclGuard::for_token(Arc::new(token), Index::ZERO, None)
+        let guard = AclGuard::for_token(Arc::new(token), Index::ZERO, None);
+        let has_lookup_rule = permissions.local_lookup || permissions.needs_token;
+        if has_lookup_rule { lookup::with_lookup_rule(guard, permissions.local_lookup) } else { guard }
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
@@ -183,16 +206,19 @@ impl AclGuard {
 
     /// Describes the permissions of the client for an agent, which checks them itself.
     pub fn agent_permissions(&self) -> AgentEnforcedPermissions {
-        let Some(Enforcement { token, watch_mode, .. }) = &self.0 else {
+        let Some(Enforcement { token, watch_mode, lookup, .. }) = &self.0 else {
             return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
+        let own = if let Lookup::Local { own } = lookup { own } else { &token.permissions };
         AgentEnforcedPermissions {
             open: watch_mode.is_some(),
             watched: watch_mode.is_some(),
             accessor: Uuid::from_bytes(token.accessor).to_string(),
             expires_ms: token.expires_ms,
             lists_apart: token.permissions.needs_list_level(),
-            rules: to_api_rules(&token.permissions),
+            local_lookup: matches!(lookup, Lookup::Local { .. }),
+            needs_token: matches!(lookup, Lookup::NeedsToken),
+            rules: to_api_rules(own),
         }
     }
 

@@ -17,6 +17,9 @@ mod resolver;
 mod secrets;
 mod token_label;
 
+pub use guard::lookup::{
+    is_enforced_anonymous, may_see_check_details, require_token_to_list, shown_check, shown_checks,
+};
 pub use guard::{AclGuard, Denied, Visibility, from_api_rules, to_api_rules};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
 pub use link_policy::parse_link_policy;

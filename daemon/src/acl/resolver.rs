@@ -1,5 +1,6 @@
 //! Looks up the permissions of a client.
 
+use super::guard::lookup::{LOOKUP_PERMISSIONS, with_lookup_rule};
 use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSOR, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
 use super::policy_cache::CompiledPolicies;
@@ -9,7 +10,6 @@ use konsul_net::WebProxy;
 use konsul_state::{AclMode, Index, Permissions, ResolvedToken, StateError, View};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The role in which `konsulctl migrate` stores the permissions of Consul's tokens for DNS.
 const DNS_ROLE: &str = "dns-as-in-consul";
@@ -21,7 +21,7 @@ pub enum Principal {
     Administrator,
     /// A client that presents no token.
     Anonymous,
-    /// A client of DNS. It has the permissions of the role for DNS, and without that role those of the anonymous token.
+    /// A client of DNS. It has the permissions of the role for DNS, and without that role those of a local client without a token.
     Dns,
     /// A client that presents a token; this is the SHA-256 of the token's secret.
     Bearer([u8; 32]),
@@ -39,17 +39,39 @@ pub struct Caller {
     address: Option<IpAddr>,
     /// The permissions that a linked datacenter grants its client, or those of [`Principal::EqualTokens`]; `None`: no permissions.
     delegated: Option<Arc<Permissions>>,
+    /// Whether the client is on the host that it asks, and looks up hosts or services.
+    is_local_lookup: bool,
 }
 
 impl Caller {
     /// Returns the client without an address.
     pub fn without_address(principal: Principal) -> Caller {
-        Caller { principal, address: None, delegated: None }
+        Caller { principal, address: None, delegated: None, is_local_lookup: false }
+    }
+
+    /// Returns a client in this datacenter.
+    pub fn new(principal: Principal, is_local_lookup: bool) -> Caller {
+        Caller { is_local_lookup, ..Caller::without_address(principal) }
+    }
+
+    /// Returns whether the client is on the host that it asks, and looks up hosts or services.
+    pub fn is_local_lookup(&self) -> bool {
+        self.is_local_lookup
+    }
+
+    /// Returns whether the client has only the permissions of the anonymous token.
+    pub fn is_only_anonymous(&self) -> bool {
+        self.principal == Principal::Anonymous && !self.is_local_lookup
+    }
+
+    /// Sets the address that watch mode records.
+    pub fn set_address(&mut self, address: Option<IpAddr>) {
+        self.address = address;
     }
 
     /// Returns a client of the datacenter that has proved this key.
     pub fn via_link(spki_hash: [u8; 32], delegated: Permissions) -> Caller {
-        Caller { principal: Principal::Link(spki_hash), address: None, delegated: Some(Arc::new(delegated)) }
+        Caller { delegated: Some(Arc::new(delegated)), ..Caller::without_address(Principal::Link(spki_hash)) }
     }
 
     /// Returns whether the client is in another datacenter. Its permissions are then checked even if access control is off.
@@ -78,7 +100,6 @@ struct ResolverState {
     clock: Clock,
     refusals: Refusals,
     issuer_keys: IssuerKeyCache,
-    is_watch_mode: AtomicBool,
     policies: CompiledPolicies,
 }
 
@@ -102,7 +123,6 @@ impl AclResolver {
             clock,
             refusals,
             issuer_keys: IssuerKeyCache::new(clock, proxy),
-            is_watch_mode: AtomicBool::new(false),
             policies: CompiledPolicies::default(),
         }))
     }
@@ -115,11 +135,6 @@ impl AclResolver {
     /// Returns the issuers whose signed tokens clients log in with.
     pub fn issuer_keys(&self) -> &IssuerKeyCache {
         &self.0.issuer_keys
-    }
-
-    /// Adds the address to a client, if the address matters (see [`Caller`]).
-    pub fn add_address_in_watch_mode(&self, caller: &mut Caller, from: Option<IpAddr>) {
-        caller.address = if self.0.is_watch_mode.load(Ordering::Relaxed) { from } else { None };
     }
 
     /// Records a request that was refused for lack of a permission.
@@ -144,12 +159,18 @@ impl AclResolver {
             let client = caller.delegated.clone().unwrap_or_default();
             return Ok(AclGuard::for_linked_client(&client, policy, view.acl_index()?));
         }
-        if caller.principal == Principal::EqualTokens {
+        let guard = if caller.principal == Principal::EqualTokens {
             let permissions = caller.delegated.as_deref().cloned().unwrap_or_default();
             let token = token_without_expiry([0; 16], permissions, view.revocation_index()?);
-            return Ok(AclGuard::for_token(Arc::new(token), view.acl_index()?, None));
+            AclGuard::for_token(Arc::new(token), view.acl_index()?, None)
+        } else {
+            self.guard_in_datacenter(caller, None, view)?
+        };
+        let is_concerned = !guard.allows_all() && (caller.is_local_lookup || caller.principal == Principal::Anonymous);
+        if is_concerned && view.acl_allows_local_lookup()? {
+            return Ok(with_lookup_rule(guard, caller.is_local_lookup));
         }
-        self.guard_in_datacenter(caller, None, view)
+        Ok(guard)
     }
 
     /// Returns the caller that stands for all tokens with the present permissions of this one; `None`: it has no token that is enforced.
@@ -160,7 +181,7 @@ impl AclResolver {
         }
         let token = self.unexpired_token(caller, None, view)?.ok_or(AccessError::UnknownToken)?;
         let delegated = Some(Arc::new(token.permissions.clone()));
-        Ok(Some(Caller { principal: Principal::EqualTokens, address: None, delegated }))
+        Ok(Some(Caller { delegated, ..Caller::new(Principal::EqualTokens, caller.is_local_lookup) }))
     }
 
     /// Returns what the token of a local client allows in a linked datacenter; `None`: in this one.
@@ -172,9 +193,6 @@ impl AclResolver {
     ) -> Result<AclGuard, AccessError> {
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
-        if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
-            self.0.is_watch_mode.store(is_watched, Ordering::Relaxed);
-        }
         if mode == AclMode::Off || caller.principal == Principal::Administrator {
             return Ok(AclGuard::ALLOW_ALL);
         }
@@ -246,7 +264,13 @@ impl AclResolver {
             }
             Principal::Dns => match view.resolve_acl_role(DNS_ROLE, datacenter, policies)? {
                 Some(token) => Ok(Some(token)),
-                None => anonymous(),
+                None => {
+                    let Some(mut token) = anonymous()? else { return Ok(None) };
+                    if view.acl_allows_local_lookup()? {
+                        token.permissions.include(&LOOKUP_PERMISSIONS);
+                    }
+                    Ok(Some(token))
+                }
             },
             Principal::EqualTokens => Ok(None),
             Principal::Administrator | Principal::Anonymous => anonymous(),

@@ -71,8 +71,8 @@ pub struct Event {
 pub struct Requester {
     pub actor: String,
     pub address: String,
-    /// Whether the client used the admin socket. If so, a cluster that it forms can be administered from its hosts.
-    pub used_admin_socket: bool,
+    /// Whether the client asked for a new cluster without access control.
+    pub wants_open_cluster: bool,
 }
 
 /// The result of an event.
@@ -217,7 +217,7 @@ impl Audit {
         let by = by.unwrap_or_else(|| Requester {
             actor: "configuration".to_owned(),
             address: String::new(),
-            used_admin_socket: false,
+            wants_open_cluster: false,
         });
         let target = format!("cluster {}", uuid::Uuid::from_bytes(cluster_id));
         let Requester { actor, address, .. } = by;

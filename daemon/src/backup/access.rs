@@ -1,20 +1,20 @@
 //! Access control of an archive. When a new cluster replaces a lost one, it restores the access control before the keys, so that data that
-//! was protected is never readable without a token. A cluster that has access control of its own keeps it.
+//! was protected is never readable without a token. The objects that the new cluster already has stay, unless the archive
+//! has one with the same name or secret.
 
 use super::restore::RestoreError;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied, Outcome, Proposal,
-    StateError, Store, View, Writer,
+    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied,
+    Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer,
 };
-use sha2::{Digest as _, Sha256};
 
 /// Rows written concurrently, so that their log entries share flushes.
 const CONCURRENT_WRITES_MAX: usize = 64;
-/// The secret of clients without a token.
-const ANONYMOUS_SECRET: &[u8] = b"anonymous";
+/// Followed by the id of a cluster whose access control was restored here. The record has no content.
+const RESTORED_KEY_PREFIX: &[u8] = b"restored-acl/";
 
 /// The decision of a restore about the access control of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum AclRestorePlan {
     NothingToRestore,
     /// Changes nothing, because all of these tokens of another cluster are valid here, as after an earlier restore.
     AlreadyRestored { tokens: u64 },
-    /// Omits this many tokens of the archive, because this cluster has access control of its own.
+    /// Omits this many tokens of the archive, because they may have been revoked since an earlier restore.
     SkipArchivedTokens { tokens: u64 },
     /// Restores the whole access control of the archive.
     Restore { mode: AclMode, tokens: u64 },
@@ -31,9 +31,8 @@ pub enum AclRestorePlan {
 
 impl AclRestorePlan {
     /// Decides what a restore does with the access control of an archive. It is restored only from the archive of another cluster
-    /// (`is_of_other`), and only if this cluster (`here`) has none.
+    /// (`is_of_other`), and only once, so that a second restore undoes no later change.
     pub fn decide(archive: &View, here: &View, is_of_other: bool, now_ms: u64) -> Result<AclRestorePlan, StateError> {
-        let mode = archive.acl_mode()?;
         if !is_of_other || !has_access_control(archive)? {
             return Ok(AclRestorePlan::NothingToRestore);
         }
@@ -51,9 +50,9 @@ impl AclRestorePlan {
                 missing += 1;
             }
         }
-        if !has_access_control(here)? {
+        if here.cluster_record(&restored_key(archive)?)?.is_none() {
             // This includes the tokens that an interrupted restore has written.
-            Ok(AclRestorePlan::Restore { mode, tokens })
+            Ok(AclRestorePlan::Restore { mode: stricter_mode(archive, here)?, tokens })
         } else if missing == 0 {
             Ok(AclRestorePlan::AlreadyRestored { tokens })
         } else {
@@ -64,6 +63,10 @@ impl AclRestorePlan {
     /// Describes what the cluster does not get, apart from policies, roles and tokens, which can be restored one by one.
     pub fn left_behind(self, archive: &View, here: &View) -> Result<Vec<String>, StateError> {
         let mut left = Vec::new();
+        if archive.acl_mode()? != AclMode::On && here.acl_mode()? == AclMode::On {
+            let closed = "the open access of the archive's cluster, so clients need tokens unless you run `konsulctl acl disable`";
+            left.push(closed.to_owned());
+        }
         if let AclRestorePlan::Restore { tokens, .. } = self {
             if tokens > 0 {
                 left.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
@@ -96,6 +99,19 @@ pub(super) fn has_expired(token: &AclToken<'_>, now_ms: u64) -> bool {
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
+}
+
+fn restored_key(archive: &View) -> Result<Vec<u8>, StateError> {
+    Ok([RESTORED_KEY_PREFIX, &archive.cluster_id()?.unwrap_or_default()].concat())
+}
+
+/// Returns the mode after a restore, which never opens a cluster.
+fn stricter_mode(archive: &View, here: &View) -> Result<AclMode, StateError> {
+    Ok(match (archive.acl_mode()?, here.acl_mode()?) {
+        (AclMode::On, _) | (_, AclMode::On) => AclMode::On,
+        (AclMode::Watch, _) | (_, AclMode::Watch) => AclMode::Watch,
+        (AclMode::Off, AclMode::Off) => AclMode::Off,
+    })
 }
 
 /// Returns whether a policy or an identity applies only in certain datacenters.
@@ -151,47 +167,85 @@ impl Proposal for EncodedCommand {
     }
 }
 
-/// Returns the changes that build the access control of an archive, in three steps: policies, roles and auth methods; then binding rules,
-/// tokens and settings; then the mode. Each step depends on the one before it.
-fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateError> {
-    let mut definitions = Vec::new();
-    let mut dependents = Vec::new();
-    definitions.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
-    definitions.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
-    definitions.extend(
-        archive.acl_auth_methods()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::AuthMethod(row.value))),
-    );
-    dependents.extend(
-        archive.acl_binding_rules()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::BindingRule(row.value))),
-    );
-    let mut anonymous = AclToken {
-        accessor: ANONYMOUS_ACCESSOR,
-        secret_hash: Sha256::digest(ANONYMOUS_SECRET).into(),
-        description: "Anonymous Token",
-        ..AclToken::default()
-    };
-    for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
-        if token.accessor == ANONYMOUS_ACCESSOR {
-            anonymous = token;
-        } else {
-            // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
-            dependents.push(EncodedCommand::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
-        }
-    }
-    if archive.is_local_admin_only()? {
-        dependents.push(EncodedCommand::of(&AclWrite::LocalAdminOnly(true)));
-    }
-    if archive.acl_needs_list_level()? {
-        dependents.push(EncodedCommand::of(&AclWrite::RequireListLevel(true)));
-    }
-    // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
-    let enable = EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous });
-    Ok([definitions, dependents, vec![enable]])
+/// Translates the ids of an archive's policies and roles. An object whose name is in use here takes the id of that one, so that the tokens
+/// of both clusters refer to it.
+struct IdTranslation<'v> {
+    archive: &'v View,
+    here: &'v View,
 }
 
-/// Replaces the access control of this cluster with that of the archive.
+impl IdTranslation<'_> {
+    fn policy(&self, id: [u8; 16]) -> Result<[u8; 16], StateError> {
+        let Some(row) = self.archive.acl_policy(&id)? else { return Ok(id) };
+        Ok(self.here.acl_policy_id_by_name(row.value.name)?.unwrap_or(id))
+    }
+
+    fn policies(&self, ids: &[[u8; 16]]) -> Result<Vec<[u8; 16]>, StateError> {
+        ids.iter().map(|id| self.policy(*id)).collect()
+    }
+
+    fn role(&self, id: [u8; 16]) -> Result<[u8; 16], StateError> {
+        let Some(row) = self.archive.acl_role(&id)? else { return Ok(id) };
+        Ok(self.here.acl_role_id_by_name(row.value.name)?.unwrap_or(id))
+    }
+
+    fn token<'t>(&self, token: AclToken<'t>) -> Result<AclToken<'t>, StateError> {
+        let policies = self.policies(&token.policies)?;
+        let roles = token.roles.iter().map(|id| self.role(*id)).collect::<Result<_, _>>()?;
+        // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
+        Ok(AclToken { policies, roles, sealed_secret: &[], ..token })
+    }
+}
+
+/// Returns the changes that build the access control of an archive, in four steps: policies, roles and auth methods; then binding rules,
+/// tokens and settings; then the mode; then the record that all this is done. Each step depends on the one before it.
+fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>; 4], StateError> {
+    let ids = IdTranslation { archive, here };
+    let mut definitions = Vec::new();
+    let mut dependents = Vec::new();
+    for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
+        definitions.push(AclWrite::Policy(AclPolicy { id: ids.policy(policy.id)?, ..policy }));
+    }
+    for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
+        let policies = ids.policies(&role.policies)?;
+        definitions.push(AclWrite::Role(AclRole { id: ids.role(role.id)?, policies, ..role }));
+    }
+    definitions.extend(archive.acl_auth_methods()?.into_iter().map(|row| AclWrite::AuthMethod(row.value)));
+    dependents.extend(archive.acl_binding_rules()?.into_iter().map(|row| AclWrite::BindingRule(row.value)));
+    let mut anonymous = AclToken::anonymous();
+    for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
+        if token.accessor == ANONYMOUS_ACCESSOR {
+            anonymous = ids.token(token)?;
+            continue;
+        }
+        // Automation may have created a token with the same secret again.
+        if let Some(twin) = here.acl_accessor_of_secret(&token.secret_hash)?
+            && twin != token.accessor
+        {
+            definitions.push(AclWrite::DeleteToken(twin));
+        }
+        dependents.push(AclWrite::Token(ids.token(token)?));
+    }
+    // If the archive's cluster has enforced nothing, it says nothing about what clients without a token need.
+    let mode = stricter_mode(archive, here)?;
+    if archive.acl_mode()? == mode {
+        dependents.push(AclWrite::Token(anonymous.clone()));
+        if archive.acl_allows_local_lookup()? != here.acl_allows_local_lookup()? {
+            dependents.push(AclWrite::LocalLookup(archive.acl_allows_local_lookup()?));
+        }
+    }
+    if archive.acl_needs_list_level()? {
+        dependents.push(AclWrite::RequireListLevel(true));
+    }
+    let encode = |changes: Vec<AclWrite<'_>>| changes.iter().map(EncodedCommand::of).collect();
+    let enable = EncodedCommand::of(&EnableAcl { mode, token: anonymous });
+    let done = EncodedCommand::of(&WriteClusterRecord { key: &restored_key(archive)?, value: &[], index: 0 });
+    Ok([encode(definitions), encode(dependents), vec![enable], vec![done]])
+}
+
+/// Adds the access control of the archive to that of this cluster.
 pub async fn restore_acl(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
-    let steps = archive.view().and_then(|view| acl_restore_steps(&view));
+    let steps = archive.view().and_then(|archive| acl_restore_steps(&archive, &consensus.state().view()?));
     for changes in steps.map_err(|error| RestoreError::ReadArchive { why: chain(&error) })? {
         propose_concurrently(consensus, changes).await?;
     }

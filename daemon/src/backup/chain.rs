@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The file extension of segments.
-const SEGMENT_EXTENSION: &str = "kls";
+pub(super) const SEGMENT_EXTENSION: &str = "kls";
 
 /// The reason why the usable log ends before the last segment.
 #[derive(Debug, thiserror::Error)]

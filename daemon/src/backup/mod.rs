@@ -29,6 +29,7 @@ mod restore;
 mod restore_changes;
 pub mod restore_check;
 mod restore_outcome;
+mod revocations;
 mod segment;
 mod server_settings;
 mod status;
@@ -60,6 +61,7 @@ pub use restore::{
     RestoreOutcome, RestoreSignals, StagedKeys, first_index_after_jump, replace_all_keys, send_entries,
 };
 pub use restore_changes::{RestoreChanges, RestorePart};
+pub use revocations::repeat_revocations;
 pub use segment::{Lineage, create_segment};
 pub use server_settings::{cluster_destination, former_member_destination, members_with_settings, record_settings};
 pub use status::{read_backup_status, record_success};

@@ -22,7 +22,10 @@ pub(crate) const MASK_AS_PASSWORD: &str = "the password in the URL is the mask t
 
 /// Starts the checks of external hosts. Cheap to clone.
 #[derive(Clone)]
-pub struct ExternalChecks(ProbeResources);
+pub struct ExternalChecks {
+    resources: ProbeResources,
+    may_probe_loopback: bool,
+}
 
 /// The checks that run, by host and id in lower case. They end when this is dropped.
 #[derive(Default)]
@@ -82,9 +85,16 @@ pub(crate) fn external_job(definition: &str) -> Result<Job, String> {
 }
 
 impl ExternalChecks {
-    /// `catalog` receives the results.
-    pub fn new(catalog: Arc<dyn Catalog>, metrics: AgentMetrics, tls: CheckTls) -> ExternalChecks {
-        ExternalChecks(ProbeResources::new(HostCatalog { catalog, node: "".into() }, metrics, tls))
+    /// `catalog` receives the results. `may_probe_loopback`: whether the whole cluster is on this host. In any other cluster, a client of
+    /// one host could reach the local services of whichever server leads.
+    pub fn new(
+        catalog: Arc<dyn Catalog>,
+        metrics: AgentMetrics,
+        tls: CheckTls,
+        may_probe_loopback: bool,
+    ) -> ExternalChecks {
+        let resources = ProbeResources::new(HostCatalog { catalog, node: "".into() }, metrics, tls);
+        ExternalChecks { resources, may_probe_loopback }
     }
 
     /// Starts and stops checks until exactly those of these hosts run that have a definition.
@@ -104,11 +114,14 @@ impl ExternalChecks {
     }
 
     fn start(&self, row: &Row<Check<'_>>, tasks: &TaskTracker) -> RunningCheck {
-        let mut resources = self.0.clone();
+        let mut resources = self.resources.clone();
         resources.host_catalog.node = row.value.node.into();
         let state = Arc::new(CheckState::new(row, Instant::now(), Duration::ZERO));
         let task = match external_job(row.value.definition) {
-            Ok(job) => runner::run_check(CheckRunner { resources, state: Arc::clone(&state), job }),
+            Ok(job) => {
+                let job = Job { is_from_other_host: !self.may_probe_loopback, ..job };
+                runner::run_check(CheckRunner { resources, state: Arc::clone(&state), job })
+            }
             // A check that cannot be run must not pass.
             Err(why) => {
                 runner::report_constant_result(resources.host_catalog, Arc::clone(&state), CheckResult::critical(why))

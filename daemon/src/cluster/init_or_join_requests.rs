@@ -213,7 +213,7 @@ mod tests {
         let by = |who: &str| Requester {
             actor: who.to_owned(),
             address: "admin socket".to_owned(),
-            used_admin_socket: true,
+            wants_open_cluster: true,
         };
         assert_eq!(
             entry_handle.request(InitOrJoin::Init { datacenter: None }, by("a")).await,

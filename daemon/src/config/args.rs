@@ -184,6 +184,9 @@ pub enum OfflineArchiveCommand {
         /// The last log entry that the cluster has applied by now: if the log reaches it, no later one is missing
         #[arg(long, value_name = "INDEX")]
         present: Option<u64>,
+        /// Directory with the remaining log segments. Tokens that the log revokes after the point in time are left out
+        #[arg(long, value_name = "DIR")]
+        later_segments: Option<PathBuf>,
         /// The new archive
         #[arg(long, value_name = "FILE")]
         out: PathBuf,

@@ -135,6 +135,8 @@ pub struct ClusterSection {
     /// All static peers, sorted by id. This node is included, unless it only joins.
     pub peers: Vec<StaticPeer>,
     pub form: FounderPolicy,
+    /// Whether a cluster that this node forms has no access control.
+    pub forms_open: bool,
     /// A member that has been unreachable for this long is critical in the catalog.
     pub critical_after: Duration,
     /// Whether an agent leaves when its host is powered off.

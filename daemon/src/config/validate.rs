@@ -53,6 +53,7 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
     let cluster = ClusterSection {
         peers,
         form,
+        forms_open: check.get(&keys::CLUSTER_OPEN),
         critical_after: check.get(&keys::CLUSTER_CRITICAL_AFTER),
         leaves_on_shutdown: check.get(&keys::CLUSTER_LEAVE_ON_SHUTDOWN),
         session_ttl_min: check.get(&keys::CLUSTER_SESSION_TTL_MIN),

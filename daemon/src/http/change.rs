@@ -41,6 +41,20 @@ impl RequestedChange {
         }
     }
 
+    /// Marks the checks that it registers as those of a client on another host.
+    pub(crate) fn mark_as_from_other_host(&mut self) {
+        let checks = match self {
+            RequestedChange::RegisterService { service, .. } => service.checks.as_mut_slice(),
+            RequestedChange::RegisterCheck(check) => std::slice::from_mut(check),
+            RequestedChange::DeregisterService(_)
+            | RequestedChange::DeregisterCheck(_)
+            | RequestedChange::Report { .. } => return,
+        };
+        for check in checks {
+            check.job.is_from_other_host = true;
+        }
+    }
+
     /// Reads the changes that a request describes. Only a file contains several.
     pub(crate) fn from_request(uri: &Uri, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
         let path = path::unescape(uri.path().as_bytes(), false).ok_or(ApiError::BadPath)?;

@@ -4,19 +4,20 @@
 //! that state. If the client's token, roles or policies have changed since then, the state machine refuses the change, and it is checked
 //! again. This also applies while access control is off, because this node may not know yet that it was switched on.
 
-use crate::acl::{AclGuard, AclResolver, Caller, Principal};
+use crate::acl::{AclGuard, AclResolver, Caller, Principal, require_token_to_list};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
 use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::administrator::{is_from_agent_administrator, sudo_user};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::headers::name;
 use crate::http::protocol::pace::marked_pace;
 use crate::http::protocol::query::QueryString;
 use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
 use crate::link;
 use crate::raft::{ClientPace, Committed, Consensus, Consistency, Grouping, ProposeError};
 use crate::storage::AclEnforcement;
-use hyper::header::{AUTHORIZATION, HeaderMap};
+use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclChecked, AclWrite, Attribution, Author, Index, KeepHistory, Level, PermissionBasis,
     Proposal, Resource, StateError, View,
@@ -31,6 +32,9 @@ const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 const TOKEN_HEADER: &str = "x-consul-token";
 /// An administrator of an agent may read this without a token. It describes the servers, which the agent knows anyway.
 const STATUS_PATH: &str = "/v1/cluster/status";
+/// The public routes of the API that show nothing of the catalog.
+const PATHS_FOR_ALL: [&str; 2] = ["/v1/status/leader", "/v1/openapi.json"];
+const CATALOG: &[Resource] = &[Resource::Service, Resource::Node];
 const BEARER_PREFIX: &[u8] = b"bearer ";
 
 /// How often a change is checked again because the permissions of its client changed at the same time. Before cluster version 5, those of
@@ -40,11 +44,39 @@ const AUTHORIZE_ATTEMPTS_MAX: u32 = 20;
 const REVOCATION_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the client as access control knows it.
-pub(crate) fn identify_caller(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Caller {
-    match client {
-        Client::Link(link) => Caller::via_link(link.spki_hash, link::parse_permissions(headers)),
-        _ => Caller::without_address(identify_client(client, query, headers)),
+pub(crate) fn identify_caller(route: &Route, client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Caller {
+    let is_local = match client {
+        Client::Link(link) => return Caller::via_link(link.spki_hash, link::parse_permissions(headers)),
+        Client::Agent(_) => !headers.contains_key(name::NOT_LOCAL),
+        Client::PlainTcp(_) | Client::Tls(..) | Client::AdminSocket(_) => client.is_on_this_host(),
+    };
+    // An agent answers some lookups itself, and asks for the permissions of their clients.
+    let is_lookup = listed_resources(route) == CATALOG || route.permission == RequiredPermission::AgentConnection;
+    Caller::new(identify_client(client, query, headers), is_local && is_lookup)
+}
+
+/// Returns the kinds of resources of which a route shows those that the client may see.
+pub(crate) fn listed_resources(route: &Route) -> &'static [Resource] {
+    match route.permission {
+        _ if route.method != Method::Get => &[],
+        RequiredPermission::CatalogRead | RequiredPermission::Read(Resource::Query) => CATALOG,
+        RequiredPermission::Public if route.is_in_api() && !PATHS_FOR_ALL.contains(&route.template()) => CATALOG,
+        RequiredPermission::Read(Resource::Session) => &[Resource::Session],
+        RequiredPermission::Read(Resource::Event) => &[Resource::Event],
+        _checks_each_name => &[],
     }
+}
+
+/// Returns the headers with the mark by which servers recognize that a client of an agent is on another host, if the request needs it.
+pub(crate) fn with_remote_mark(node: &NodeState<'_>, client: &Client, headers: &HeaderMap) -> Option<Box<HeaderMap>> {
+    if !matches!(node, NodeState::Agent(_)) || client.is_on_this_host() {
+        return None;
+    }
+    let mut headers = Box::new(headers.clone());
+    // This header could name the mark as one that is not forwarded.
+    headers.remove(CONNECTION);
+    headers.insert(name::NOT_LOCAL, HeaderValue::from_static("1"));
+    Some(headers)
 }
 
 /// Returns the identity of a client in this datacenter.
@@ -200,6 +232,11 @@ impl MemberContext {
         {
             return Err(admin_only_error(&self.host, "do this", ""));
         }
+        let listed = listed_resources(route);
+        let is_enforced = || matches!(self.cluster.consensus.state().acl_enforcement(), AclEnforcement::On);
+        if !listed.is_empty() && request.caller.is_only_anonymous() && is_enforced() {
+            require_token_to_list(&self.acl_guard(request)?, listed)?;
+        }
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
         let is_read_without_leader = level == Level::Read && !self.leader_contact().is_leader_known;
@@ -239,7 +276,11 @@ impl MemberContext {
         }
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
-            self.restrict_to_admins(request, guard, resource, name)?;
+            // Administration is never open: without access control, nothing but the admin socket identifies an administrator.
+            if guard.allows_all() {
+                return Err(self.admin_only_error(request, "do this", ""));
+            }
+            guard.require_even_in_watch_mode(resource, name.as_bytes(), level)?;
         }
         if resource == Resource::Acl {
             // This is enforced in watch mode, too. Join tokens and restores could also be used to gain permissions later.
@@ -248,24 +289,6 @@ impl MemberContext {
             guard.require(resource, name.as_bytes(), level)?;
         }
         Ok(())
-    }
-
-    /// Restricts the administration of new clusters from packages to the administrators of a host, until access control grants it to other
-    /// clients. Clients of an agent always need a token for it.
-    fn restrict_to_admins(
-        &self,
-        request: &ApiRequest<'_>,
-        guard: &AclGuard,
-        resource: Resource,
-        name: &str,
-    ) -> Result<(), ApiError> {
-        if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.is_local_admin_only()? {
-            return Ok(());
-        }
-        if guard.allows_all() {
-            return Err(self.admin_only_error(request, "do this", "; or switch access control on"));
-        }
-        Ok(guard.require_even_in_watch_mode(resource, name.as_bytes(), Level::Write)?)
     }
 
     /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.

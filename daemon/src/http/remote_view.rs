@@ -1,13 +1,13 @@
 //! An agent answers requests about itself from its own rows, and asks a server for everything else.
 
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, require_token_to_list};
 use crate::go_format::object;
 use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::http::context::{AgentNode, ApiRequest};
 use crate::http::forward::no_leader_error;
 use crate::http::local_view::members::{agent_member, assemble_agent_self, require_failed_host};
 use crate::http::local_view::permissions::PermissionChecker;
-use crate::http::permissions::{self, admin_only_error, required_permission};
+use crate::http::permissions::{self, admin_only_error, listed_resources, required_permission};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::name;
@@ -18,7 +18,7 @@ use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::acl::{AdminAccess, AgentEnforcedPermissions, ModeResponse};
+use konsul_api::acl::AgentEnforcedPermissions;
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::cluster::{ErrorResponse, MembershipRequest};
 use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
@@ -38,8 +38,6 @@ const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(1);
 const PERMISSIONS_PATH: &str = "/v1/internal/agent/rights";
 /// A server without a leader answers this, too, unless it is older than 1.0.
 const STALE_PERMISSIONS_PATH: &str = "/v1/internal/agent/rights?stale";
-/// A reload only applies files that an administrator has written, so it is open wherever the servers let every client administer.
-const RELOAD_PATH: &str = "/v1/agent/reload";
 
 impl AgentNode {
     /// Returns the parts for handlers of requests about this host.
@@ -51,6 +49,11 @@ impl AgentNode {
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
     /// Without access control, only administrators of this host may control it, because nothing else distinguishes them from other clients.
     pub(crate) async fn admit_to_route(&self, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+        let listed = listed_resources(route);
+        if !listed.is_empty() && request.caller.is_only_anonymous() {
+            let permissions = self.permissions_of(request, PERMISSIONS_AGE_MAX, STALE_PERMISSIONS_PATH).await?;
+            require_token_to_list(&self.guard_with(&permissions), listed)?;
+        }
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
         let guard = self.acl_guard(request, Duration::ZERO).await?;
         let name = if resource == Resource::Agent { request.node_name } else { "" };
@@ -61,16 +64,7 @@ impl AgentNode {
         if !guard.allows_all() {
             return Ok(guard.require_even_in_watch_mode(resource, name.as_bytes(), level)?);
         }
-        // Access control is off. Only a reload is allowed, and only if the cluster lets every client administer it.
-        if route.template() == RELOAD_PATH && self.administration_policy(request).await? == AdminAccess::Everyone {
-            return Ok(());
-        }
-        Err(admin_only_error(&self.host, "do this", "; or switch access control on"))
-    }
-
-    async fn administration_policy(&self, request: &ApiRequest<'_>) -> Result<AdminAccess, ApiError> {
-        let response = self.call_server(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
-        Ok(parse_json_response::<ModeResponse>(&error_for_status(response)?)?.administration)
+        Err(admin_only_error(&self.host, "do this", ""))
     }
 
     /// Returns what the client may do. `age_max`: how old the response of a server may be.
@@ -143,7 +137,7 @@ impl AgentNode {
         age_max: Duration,
         path: &str,
     ) -> Result<Arc<AgentEnforcedPermissions>, ApiError> {
-        let client = permissions::identify_client(request.client, &request.query, request.headers);
+        let client = &request.caller;
         // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revocation_index();
         let cached = self.permissions.get(client, revoked, self.host.clock.wall().as_millis());
@@ -186,6 +180,9 @@ impl AgentNode {
         if let Some(token) = permissions::non_anonymous_token(&request.query, request.headers) {
             let token = HeaderValue::from_bytes(token).map_err(|_invalid| ApiError::UnknownToken)?;
             server_request.headers_mut().insert(TOKEN, token);
+        }
+        if !request.caller.is_local_lookup() {
+            server_request.headers_mut().insert(name::NOT_LOCAL, HeaderValue::from_static("1"));
         }
         let began = Instant::now();
         let response = self.upstream.with_server_wait_timeout(Duration::ZERO).send_own_request(server_request).await;

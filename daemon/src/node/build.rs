@@ -195,6 +195,7 @@ pub(super) fn leader_deps(
             Arc::new(LocalCatalog::of_leader(parts.consensus.clone())),
             metrics.agent.clone(),
             config.agent.tls.clone(),
+            is_reached_on_loopback(config),
         ),
         ca: parts.ca.clone(),
         issuer: issuer.clone(),
@@ -262,4 +263,10 @@ pub(super) fn load_pending_changes(config: &Config, agent: &HostChecks) -> Pendi
         pending.discard_old_check_updates();
     }
     pending
+}
+
+/// Returns whether other nodes reach this one at a loopback address, so that they all run on one host.
+fn is_reached_on_loopback(config: &Config) -> bool {
+    let address = node_info(config).peer_or_client_address().parse::<std::net::SocketAddr>();
+    address.is_ok_and(|address| address.ip().is_loopback())
 }

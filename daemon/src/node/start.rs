@@ -383,7 +383,8 @@ impl Node {
             drop(sender.send(consensus.clone()));
         }
         let requester = open.init_or_join_handle.requester();
-        let formation = Formation { is_first_start: forms_cluster, founding, requester, host: &open.host, clock };
+        let is_configured_open = config.cluster.forms_open;
+        let formation = Formation { is_first_start: forms_cluster, founding, requester, is_configured_open, clock };
         Box::pin(formation.complete(&consensus, stop)).await?;
         recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());

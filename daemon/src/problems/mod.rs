@@ -3,7 +3,7 @@
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
 //! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `links` lost datacenters,
 //! `former_names` what a rename of the datacenter has left behind, `reboots` hosts that reboot or wait to,
-//! `tokens` access tokens that expire soon, and `split_brain` a second cluster after a recovery.
+//! `tokens` access tokens that expire soon or are not required, and `split_brain` a second cluster after a recovery.
 //!
 //! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
 //! are pure functions, except that `two_voters`, `former_names` and `shared_settings` keep records.
@@ -28,7 +28,7 @@ mod tokens;
 mod two_voters;
 mod wording;
 
-use crate::acl::{AclGuard, Visibility, api_mode};
+use crate::acl::{AclGuard, Visibility, api_mode, is_enforced_anonymous, may_see_check_details};
 use crate::backup::{LastBackupRuns, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::cluster::replaced_servers::ReplacedServers;
@@ -147,6 +147,9 @@ pub(crate) fn problems_for_metrics(view: &View, facts: &ProblemInputs) -> Result
 
 /// Returns the names in the problem of a service that a scrape may show. It records no refusal, because a scrape needs no permission.
 pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<Problem> {
+    if is_enforced_anonymous(guard) {
+        return None;
+    }
     let is_operator = guard.allows(Resource::Operator, b"", Level::Read);
     let may_read = |resource, name: &str| is_operator || guard.allows(resource, name.as_bytes(), Level::Read);
     if !may_read(Resource::Service, &problem.name) {
@@ -197,6 +200,7 @@ fn all_problems(
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
     found.extend(former_names::find_problems(view, guard)?);
     found.extend(tokens::find_problem(view, guard, *now_ms)?);
+    found.extend(tokens::find_open_cluster(view)?);
     found.extend(shared_settings::find_problems(view, &status.members)?);
     found.extend(facts.links.iter().filter_map(links::problem));
     found.extend(links::failover_problems(view, guard, &facts.datacenter)?);
@@ -237,14 +241,20 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
     match problem.kind {
         ProblemKind::Service if guard.may_see_service(&problem.name) => {
             // The output is that of the first host.
-            if problem.hosts.first().is_some_and(|host| !guard.may_see_node(host)) {
-                problem.output.clear();
-                problem.explanation.cause.clear();
+            if problem.hosts.first().is_some_and(|host| !guard.may_see_node(host))
+                || !may_see_check_details(guard, Resource::Service, &problem.name)
+            {
+                remove_check_output(&mut problem);
             }
             problem.hosts.retain(|host| guard.may_see_node(host));
             Some(problem)
         }
-        ProblemKind::Host | ProblemKind::Member => guard.may_see_node(&problem.name).then_some(problem),
+        ProblemKind::Host | ProblemKind::Member => {
+            if problem.kind == ProblemKind::Host && !may_see_check_details(guard, Resource::Node, &problem.name) {
+                remove_check_output(&mut problem);
+            }
+            guard.may_see_node(&problem.name).then_some(problem)
+        }
         ProblemKind::Maintenance => {
             // The name is that of the host or, for the maintenance of an instance, that of its service.
             let is_shown = problem.hosts.iter().all(|host| {
@@ -259,6 +269,11 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
         | ProblemKind::Certificate
         | ProblemKind::Notification => None,
     }
+}
+
+fn remove_check_output(problem: &mut Problem) {
+    problem.output.clear();
+    problem.explanation.cause.clear();
 }
 
 /// Lists what a client may not see without the permission to read everything about the cluster.

@@ -6,6 +6,7 @@ use super::cluster::tests::status;
 use super::*;
 use crate::backup::BackupRun;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
+use konsul_state::{Index, Proposal as _, Store, WriteClusterRecord};
 use std::path::Path;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -67,6 +68,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     let Situation { members, may_fail, has_leader, instances, failing, .. } = *situation;
     let since_ms = NOW_MS - situation.lasts_ms;
     let state = state_with_checks(instances, failing, since_ms);
+    confirm_open(state.store());
     if let Some(age_ms) = situation.message_age_ms {
         let record = serde_json::json!({ "queue": [{ "id": "1", "time": NOW_MS - age_ms }] });
         put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
@@ -183,4 +185,14 @@ fn the_problems_of_common_situations_match_the_golden_file() {
         assert_eq!(found, expected, "UPDATE=1 writes the file again");
     }
     assert_eq!(found.len(), expected.len(), "UPDATE=1 writes the file again");
+}
+
+/// These clusters have no access control, on purpose.
+fn confirm_open(store: &Store) {
+    let mut command = Vec::new();
+    WriteClusterRecord { key: b"confirmed-open", value: &[], index: 0 }.encode(&mut command);
+    let next = Index::new(store.view().unwrap().applied_index().unwrap().get() + 1);
+    let mut batch = store.batch().unwrap();
+    batch.apply(next, &command).unwrap();
+    batch.commit().unwrap();
 }

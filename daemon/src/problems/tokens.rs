@@ -1,7 +1,8 @@
-//! Tokens of applications that expire soon.
+//! Tokens of applications that expire soon, and a cluster that requires none.
 
 use super::wording::with_effect;
 use crate::acl::{AclGuard, token_label};
+use crate::cluster::forming::access::is_confirmed_open;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity, TOKENS_EXPIRING};
 use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclToken, Level, Resource, StateError, View};
@@ -20,6 +21,15 @@ pub(super) fn find_problem(view: &View, guard: &AclGuard, now_ms: u64) -> Result
     }
     let tokens = view.acl_tokens()?.into_iter().map(|row| row.value);
     Ok(problem(tokens, guard.allows(Resource::Acl, b"", Level::Read), now_ms))
+}
+
+/// Reports a cluster that is open without an operator's decision, as releases before 2.0 have formed it.
+pub(super) fn find_open_cluster(view: &View) -> Result<Option<Problem>, StateError> {
+    if view.acl_mode()? == AclMode::On || is_confirmed_open(view)? {
+        return Ok(None);
+    }
+    let text = with_effect("access control is not enforced", "every client can read and change all keys and services");
+    Ok(Some(Problem::new("cluster-open".to_owned(), ProblemReason::ClusterOpen, Severity::Warning, text)))
 }
 
 fn expires_soon(token: &AclToken<'_>, now_ms: u64) -> bool {

@@ -52,6 +52,11 @@ impl Batch<'_> {
         self.decode_and_apply(index, command).map(drop)
     }
 
+    /// Deletes a token without a log entry, at the index that the state has. Only for a copy of a state, which follows no log.
+    pub fn delete_token_of_copy(&mut self, accessor: [u8; 16]) -> Result<(), StateError> {
+        Command::Acl(crate::AclWrite::DeleteToken(accessor)).apply(&mut self.writes, self.applied).map(drop)
+    }
+
     /// Returns the log index that the state has reached, with the commands of this batch.
     pub fn applied(&self) -> Index {
         self.applied

@@ -123,6 +123,7 @@ pub(crate) mod sm {
     pub(crate) const LOCAL_ADMIN_ONLY_KEY: &[u8] = b"acl_administration";
     pub(crate) const ACL_BOOTSTRAP_INDEX_KEY: &[u8] = b"acl_bootstrapped";
     pub(crate) const ACL_NEEDS_LIST_LEVEL_KEY: &[u8] = b"acl_key_list";
+    pub(crate) const ACL_LOCAL_LOOKUP_KEY: &[u8] = b"acl_local_lookup";
     pub(crate) const ACL_MODE_KEY: &[u8] = b"acl_mode";
     pub(crate) const APPLIED_INDEX_KEY: &[u8] = b"applied";
     pub(crate) const CLUSTER_ID_KEY: &[u8] = b"cluster_id";

@@ -1,6 +1,6 @@
 //! Access control, as an operator switches it on.
 
-use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as, wait_until};
+use crate::support::{Cluster, Node, Reply, agents, konsulctl, send_as, send_without_sudo, wait_until};
 use serde_json::{Value, json};
 use std::io::Write as _;
 
@@ -30,7 +30,7 @@ fn three_commands_enable_access_control() {
         let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap().trim().to_owned());
         (output.status.code().unwrap(), out, err)
     };
-    // Another client that asks at the same time does not get the first token.
+    // Another client that asks at the same time gets no token.
     let mut other = node.client();
     let asking = std::thread::spawn(move || {
         loop {
@@ -41,9 +41,10 @@ fn three_commands_enable_access_control() {
         }
     });
     // In watch mode nothing is refused, and the refusals identify a client without a token by its address.
-    let (code, root, err) = with("", "acl enable --watch", "");
+    let (code, printed, err) = with("", "acl enable --watch", "");
     assert_eq!(asking.join().unwrap(), 403);
-    assert_eq!((code, root.len()), (0, 36), "{err}");
+    assert_eq!((code, printed.as_str()), (0, ""), "{err}");
+    let root = konsulctl::run_ok(node, "acl token create --management");
     assert_eq!(with("", "kv get app/color", "").1, "blue");
     assert_eq!(send_as(node, "", "POST /v1/cluster/join-token", "").status, 403, "it would be a right for later");
     let (_, refusals, _) = with(&root, "acl refusals", "");
@@ -133,7 +134,7 @@ fn commands_for_access_control_can_run_at_once_and_be_repeated() {
 fn lists_of_tokens_and_roles_apply_their_filters() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let done = |line: &str, body: &str| expect_ok(&send_as(node, &root, line, body));
     let policy = done("PUT /v1/acl/policy", r#"{"Name":"p"}"#)["ID"].as_str().unwrap().to_owned();
     done("PUT /v1/acl/role", r#"{"Name":"a","Description":"wanted","Policies":[{"Name":"p"}]}"#);
@@ -152,12 +153,14 @@ fn lists_of_tokens_and_roles_apply_their_filters() {
 }
 
 #[test]
-fn http_clients_may_reload_an_agent_only_if_administration_is_open_to_everyone() {
+fn an_open_cluster_is_administered_only_on_the_admin_socket() {
     let cluster = agents::agents(1, 1);
-    for (clients, status) in [("hosts", 403), ("everyone", 200)] {
-        konsulctl::run_ok(&cluster.nodes[0], &format!("acl administration {clients}"));
-        assert_eq!(send_as(&cluster.spare[0], "", "PUT /v1/agent/reload", "").status, status);
-        assert_eq!(send_as(&cluster.spare[0], "", "PUT /v1/agent/leave", "").status, 403);
+    for node in [&cluster.nodes[0], &cluster.spare[0]] {
+        for line in ["PUT /v1/agent/reload", "PUT /v1/agent/leave", "POST /v1/cluster/join-token", "GET /v1/snapshot"] {
+            assert_eq!(send_without_sudo(node, line, "").status, 403, "{} {line}", node.name);
+        }
+        assert_eq!(node.admin_request("PUT", "/v1/agent/reload", b"").unwrap().status, 200);
+        assert!(send_without_sudo(node, "PUT /v1/kv/a", "1").is_true());
     }
 }
 
@@ -165,7 +168,7 @@ fn http_clients_may_reload_an_agent_only_if_administration_is_open_to_everyone()
 fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token() {
     let cluster = agents::agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    let root = konsulctl::run_ok(server, "acl enable");
+    let root = konsulctl::enable_acl(server, "");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("default.token");
     std::fs::write(&file, format!("{root}\n")).unwrap();
@@ -221,7 +224,7 @@ fn a_session_is_ended_only_by_its_creator_or_a_token_that_may_write_its_keys() {
     };
     let end = |token: &str, id: &str| send_as(node, token, &format!("PUT /v1/session/destroy/{id}"), "");
     let without_creator = session("", Some("pg/old"));
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let token = |name: &str, prefix: &str| {
         let rules = format!(r#"key_prefix "{prefix}" {{ policy = "write" }} session_prefix "" {{ policy = "write" }}"#);
         token_with_rules(node, &root, name, &rules)
@@ -244,7 +247,7 @@ fn a_session_is_ended_only_by_its_creator_or_a_token_that_may_write_its_keys() {
 fn a_list_is_refused_if_the_token_can_read_nothing_under_its_prefix() {
     let cluster = agents::agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    let root = konsulctl::run_ok(server, "acl enable");
+    let root = konsulctl::enable_acl(server, "");
     konsulctl::run_ok(server, "kv put app/color blue");
     konsulctl::run_ok(server, "kv put db/password x");
     let token = token_with_rules(server, &root, "color", r#"key "app/color" { policy = "read" }"#);
@@ -266,7 +269,7 @@ fn a_list_is_refused_if_the_token_can_read_nothing_under_its_prefix() {
 fn protection_is_not_lost_by_deleting_a_policy_in_use_or_by_a_deny_that_cannot_match() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let rules = write_file(&cluster, "rules", r#"key "app/secret/" { policy = "deny" }"#);
     assert!(konsulctl::run_failing(node, &format!("acl policy write p {rules}")).contains("use key_prefix"));
     token_with_rules(node, &root, "p", r#"key_prefix "app/secret/" { policy = "deny" }"#);

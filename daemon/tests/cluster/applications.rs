@@ -65,7 +65,7 @@ fn send_ok(host: &Node, token: &str, line: &str, body: &Value) -> Value {
 fn a_directory_follows_its_prefix_and_keeps_its_files_after_a_bad_key_or_a_lost_permission() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = &konsulctl::run_ok(node, "acl enable");
+    let root = &konsulctl::enable_acl(node, "");
     let write = |verb: &str, keys: &[String]| {
         let op = |key: &String| json!({ "KV": { "Verb": verb, "Key": format!("web/{key}"), "Value": "eA==" } });
         keys.chunks(64).for_each(|keys| drop(send_ok(node, root, "PUT /v1/txn", &keys.iter().map(op).collect())));

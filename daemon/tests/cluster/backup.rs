@@ -56,7 +56,7 @@ fn an_archive_restores_all_data_after_a_total_loss() {
     assert_eq!((would.dry_run, would.keys_before, would.keys), (true, 0, 200));
     assert_eq!(all[0].get("/v1/kv/kept/?recurse").unwrap().status, 404, "a dry run changes nothing");
     let restored = restore(all[1], "?allow-cluster-change", &bytes);
-    wait_audited(all[0], "kv.restore", &["http client", &all[1].name, &facts.id]);
+    wait_audited(all[0], "kv.restore", &["uid ", &all[1].name, &facts.id]);
     assert_eq!((restored.keys, restored.archive, restored.services), (200, facts, 2));
     assert_registered(all[2]);
     // The other nodes gave up their votes for a moment.

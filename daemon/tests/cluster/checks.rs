@@ -64,7 +64,7 @@ fn a_service_changed_through_the_catalog_stays_owned_by_its_host() {
 fn a_check_script_has_no_administrator_permissions() {
     let cluster = start_node();
     let node = &cluster.nodes[0];
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let program = crate::support::ctl::konsulctl().display();
     let command = format!("'{program}' --server '{}' acl token list", konsulctl::admin_socket(node));
     // The second one runs in a process whose parent has ended.

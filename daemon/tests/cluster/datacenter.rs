@@ -111,10 +111,10 @@ fn init_names_the_datacenter_and_a_rename_reports_what_has_the_former_name() {
     assert_eq!(read(server, "/v1/catalog/datacenters"), Ok(json!(["eu1"])));
     let refused = konsulctl::run_failing(server, "cluster init --datacenter eu3");
     assert!(refused.contains("already"), "{refused}");
-    let reply = send_as(server, "", "GET /v1/snapshot", "");
+    let reply = crate::support::send_without_sudo(server, "GET /v1/snapshot", "");
     assert_eq!(reply.status, 403, "administration needs the admin socket, as after any other init");
 
-    let root = konsulctl::run_ok(server, "acl enable");
+    let root = konsulctl::enable_acl(server, "");
     let send = |line: &str, body: Value| datacenters::ok(&send_as(server, &root, line, &body.to_string()));
     let policy = send("PUT /v1/acl/policy", json!({ "Name": "old", "Datacenters": ["eu1"] }));
     send("PUT /v1/acl/policy", json!({ "Name": "both", "Datacenters": ["eu1", "eu2"] }));

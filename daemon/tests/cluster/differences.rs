@@ -42,7 +42,7 @@ fn counts(node: &Node) -> [f64; 3] {
 fn an_agent_receives_differences_and_its_clients_get_the_responses_of_the_server() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     let rules = |denied: &str| {
         let rules = r#"key_prefix "app/" { policy = "read" } node_prefix "" { policy = "read" }"#;
         json!({ "Name": "app", "Rules": format!(r#"{rules} key "app/{denied}" {{ policy = "deny" }}"#) })
@@ -114,7 +114,7 @@ fn the_watchers_of_all_tokens_get_differences_although_their_lists_together_exce
     server.replace_in_config("[http]\n", "[http]\nbuffer_bytes_max = \"16MiB\"\n");
     server.sighup();
     server.wait_log(&["buffer_bytes_max"]);
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     put(server, &root, "/v1/acl/policy", &json!({ "Name": "app", "Rules": r#"key_prefix "" { policy = "read" }"# }));
     let write = |number: usize| put(server, &root, &format!("/v1/kv/app/{number}"), &json!("x".repeat(30_000)));
     (0..10).for_each(|number| drop(write(number)));

@@ -7,6 +7,7 @@ mod applications;
 mod backup;
 mod catalog;
 mod checks;
+mod closed;
 mod crash;
 mod datacenter;
 mod differences;

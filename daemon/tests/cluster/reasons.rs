@@ -130,7 +130,7 @@ fn reworded_refusals_lead_to_the_same_retries_exit_codes_and_hints_through_an_ag
         reply
     });
 
-    let root = konsulctl::run_ok(server, "acl enable");
+    let root = konsulctl::enable_acl(server, "");
     let token = "0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
     let unknown = Case { token, reason: "unknown-token", hint: "is unknown, or it has expired", ..failure };
     // The agent forwards the first request, and asks its server about the token of the second one.

@@ -3,7 +3,7 @@
 
 use crate::support::agents::{NAME, WEB, addresses, agents, register, wait_addresses, wait_ready, wait_status};
 use crate::support::wait::ensure;
-use crate::support::{Node, konsulctl, send_as, wait_until};
+use crate::support::{Node, konsulctl, send_as, send_without_sudo, wait_until};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -86,7 +86,7 @@ fn a_host_that_shuts_down_leaves_dns_if_another_replaces_it_and_keeps_its_sessio
         wait_found(client, &[WEB]);
         let session =
             send_as(host, "", "PUT /v1/session/create", "{}").json::<Value>()["ID"].as_str().unwrap().to_owned();
-        assert_eq!(send_as(host, "", "PUT /v1/internal/reboot/drain", "").status, 403);
+        assert_eq!(send_without_sudo(host, "PUT /v1/internal/reboot/drain", "").status, 403);
         assert_ne!(send_ok(host, "PUT", "drain")["instances"], 0);
         let steps: [(_, _, &[&str]); 5] = [
             (client, "pass", &[OTHER]),

@@ -48,7 +48,7 @@ fn a_cluster_begins_at_the_newest_version_and_has_nothing_to_finalize() {
         assert!(status.members.iter().all(|member| member.version.is_some()), "{status:?}");
         assert_eq!(node.metric("konsul_cluster_version", ""), Ok(f64::from(konsul_state::VERSION_MAX)));
     }
-    let server = format!("http://{}", cluster.nodes[cluster.followers()[0]].http);
+    let server = crate::support::konsulctl::admin_socket(&cluster.nodes[cluster.followers()[0]]);
     let output = Command::new(konsulctl()).args(["--server", &server, "upgrade", "finalize"]).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success() && text.contains("nothing to finalize"), "{text}");

@@ -58,7 +58,8 @@ impl Server {
         let mut command = Command::new(env!("CARGO_BIN_EXE_konsuld"));
         command.arg("--data-dir").arg(data.path()).arg("--http").arg(http.to_string()).args(["--node-name", NAME]);
         let listen = format!("dns.listen={dns}");
-        let small = ["storage.free_reserve=16MiB", "storage.log_prealloc=1MiB", "storage.ballast=0"];
+        let small =
+            ["storage.free_reserve=16MiB", "storage.log_prealloc=1MiB", "storage.ballast=0", "cluster.open=true"];
         for setting in settings.iter().chain(&small).chain(&[listen.as_str()]) {
             command.args(["--set", setting]);
         }

@@ -68,7 +68,7 @@ fn an_agent_may_always_restart_without_affecting_its_server() {
 fn with_access_control_a_role_limits_the_services_of_agents() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     let add = |service: &str| {
         send_as(agent, &root, "PUT /v1/agent/service/register", &json!({ "Name": service }).to_string())
     };

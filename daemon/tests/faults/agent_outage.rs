@@ -14,7 +14,7 @@ use std::thread;
 fn changes_during_an_outage_are_queued_and_applied_with_the_permissions_of_their_client() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     let old = send_as(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#);
     assert_eq!((old.status, old.header("x-konsul-pending")), (200, None), "{old}");
     let db = r#"{"Name":"db"}"#;
@@ -144,7 +144,7 @@ fn a_server_without_a_leader_queues_changes_like_an_agent() {
     let cluster = agents(3, 0);
     let (server, others) = cluster.nodes.split_first().unwrap();
     cluster.wait_healthy();
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     assert_eq!(send_as(server, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#).status, 200);
     others.iter().for_each(Node::kill9);
     for (line, body) in [("register", r#"{"Name":"new"}"#), ("deregister/old", "")] {

@@ -134,7 +134,7 @@ fn a_cached_response_is_not_served_once_its_token_is_invalid() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     wait_status(server, agent, "serfHealth", "passing");
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     let done = |line: &str, body: &Value| -> Value {
         let reply = send_as(server, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{reply}");
@@ -223,7 +223,7 @@ impl StaleReader<'_> {
 fn an_agent_serves_repeated_stale_reads_from_a_cache_that_tracks_changes() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
-    let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(&cluster.nodes[0], "--anonymous none");
     let done = |line: &str, body: &Value| -> Reply {
         let reply = send_as(agent, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{reply}");

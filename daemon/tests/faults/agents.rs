@@ -194,7 +194,7 @@ fn a_client_of_an_agent_has_the_permissions_of_its_token_and_no_others() {
     }
     let refused = send_as(agent, "", "POST /v1/cluster/join-token", "{}");
     assert!(refused.text().contains(&format!("run it on a server, for example {}", server.name)), "{refused}");
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     let rules = r#"key_prefix "app/" { policy = "write" } service "web" { policy = "write" }"#;
     expect_ok(&send_as(server, &root, "PUT /v1/acl/policy", &json!({ "Name": "app", "Rules": rules }).to_string()));
     let made = send_as(server, &root, "PUT /v1/acl/token", r#"{"Policies":[{"Name":"app"}]}"#);

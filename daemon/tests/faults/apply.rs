@@ -164,7 +164,7 @@ fn an_undoable_batch_reveals_no_values_and_deletes_no_tree() {
     assert_eq!(send_as(node, "", "PUT /v1/kv/large", &"x".repeat((1 << 20) + 1)).status, 200);
     let delete = json!({ "op": "delete", "key": "large" });
     assert_eq!(send("", delete.clone()).status, 409);
-    let root = konsulctl::run_ok(node, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(node, "--anonymous none");
     assert_eq!([send("", delete.clone()).status, send(&root, delete).status], [403, 409]);
 }
 
@@ -289,7 +289,7 @@ fn a_policy_keeps_its_datacenters_and_a_role_is_shown_as_the_server_reads_it() {
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let policy = json!({ "Name": "staging", "Description": "ours", "Datacenters": ["staging"] });
     let policy: Value = send_as(node, &root, "PUT /v1/acl/policy", &policy.to_string()).json();
     write(dir.path(), "acl/policies/staging.hcl", "operator = \"write\"\n");

@@ -56,7 +56,7 @@ struct SealedToken {
 
 impl SealedToken {
     fn create(node: &Node) -> SealedToken {
-        let root = konsulctl::run_ok(node, "acl enable --watch");
+        let root = konsulctl::enable_acl(node, "--watch");
         let header = format!("X-Consul-Token: {root}\r\n");
         let token = node.client().request_with("PUT", "/v1/acl/token", &header, b"{}").unwrap().json();
         SealedToken { root, token }

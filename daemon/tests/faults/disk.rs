@@ -263,7 +263,7 @@ fn a_node_with_a_frozen_disk_renews_sessions_until_permissions_are_revoked() {
     let raft = "hold = \"2s\"";
     let cluster = Cluster::with(Options { nodes: 3, raft, disk: Disk::PerNode(mount::ext4), ..Options::default() });
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
-    let root = konsulctl::run_ok(leader, "acl enable");
+    let root = konsulctl::enable_acl(leader, "");
     let created = |line: &str, body: &str, member: &str| {
         let reply = send_as(leader, &root, line, body);
         assert_eq!(reply.status, 200, "{reply}");

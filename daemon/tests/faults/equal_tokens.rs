@@ -9,7 +9,7 @@ use std::thread;
 fn a_watcher_that_loses_its_permission_gets_no_response_of_its_group() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = konsulctl::run_ok(node, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(node, "--anonymous none");
     let as_root = |line: &str, body: Value| {
         let reply = send_as(node, &root, line, &body.to_string());
         assert_eq!(reply.status, 200, "{line}: {reply}");

@@ -114,7 +114,7 @@ fn every_api_example_works_and_its_response_has_the_documented_fields() {
     let other = Datacenter::form("dc2", &other_hosts.nodes, None);
     other.run(&format!("cluster link {}", konsulctl::run_ok(node, "cluster generate-token --role datacenter")));
     let substitutions = vec![("konsul-link-v1.kcolvawd.…".to_owned(), other.link_token())];
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, substitutions };
     let document: Value = serde_json::from_str(&shell.run("curl localhost:8500/v1/openapi.json").unwrap()).unwrap();
     for section in PAGE.split("\n### ").skip(1) {

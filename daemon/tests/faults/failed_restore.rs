@@ -97,7 +97,7 @@ fn save_lost_cluster(file: &str) -> String {
         send_ok(node, "", "PUT /v1/catalog/register", &service);
     }
     // In this mode, the test needs no token to observe the cluster.
-    let root = konsulctl::run_ok(node, "acl enable --watch");
+    let root = konsulctl::enable_acl(node, "--watch");
     (0..POLICIES).for_each(|n| send_ok(node, &root, "PUT /v1/acl/policy", &json!({ "Name": format!("app{n}") })));
     konsulctl::run_ok(node, &format!("snapshot save {file}"));
     root

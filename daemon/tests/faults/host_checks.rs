@@ -125,7 +125,7 @@ fn the_health_route_of_a_host_needs_no_leader_and_follows_permissions() {
     wait_for("", 200);
     assert!(permission_requests() <= before, "the agent has asked a server again");
 
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     wait_for("", 403);
     wait_for(&root, 200);
     others.iter().for_each(Node::kill9);

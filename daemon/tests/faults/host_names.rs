@@ -45,7 +45,7 @@ fn no_client_changes_the_identity_or_the_health_of_a_living_host_of_the_cluster(
     assert_eq!(server.get("/v1/health/service/db?passing").unwrap().json::<Vec<Value>>().len(), 2);
 
     // `consul force-leave` is for hosts that are gone, whichever host is asked.
-    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(server, "--anonymous none");
     for requested in [server, agent] {
         let reply = send_as(requested, &root, &format!("PUT /v1/agent/force-leave/{}", agent.name), "");
         assert!(reply.status == 500 && reply.text().contains("is alive"), "{}: {reply}", requested.name);

@@ -35,7 +35,7 @@ fn a_key_change_records_its_token_user_or_receiving_host_and_can_be_undone() {
     let expected = [agent, follower, leader].map(|host| json!({ "kind": "node", "id": host.name, "name": host.name }));
     assert_eq!(writers, expected.iter().collect::<Vec<_>>());
 
-    let root = konsulctl::run_ok(leader, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(leader, "--anonymous none");
     let made = send_as(
         leader,
         &root,

@@ -54,7 +54,7 @@ const EVENTS: [Event; 15] = [
         end: heal_and_link,
         ..HARMLESS
     },
-    Event { name: "access control", begin: |sites| sites.root = sites.dc1.run("acl enable"), ..HARMLESS },
+    Event { name: "access control", begin: |sites| sites.root = sites.dc1.enable_acl(""), ..HARMLESS },
     Event { name: "a deleted token", begin: |sites| delete_token(sites, |_| ()), ..HARMLESS },
     Event { name: "a deleted token during a cut", begin: |sites| delete_token(sites, cut), ..CUT },
 ];

@@ -70,7 +70,7 @@ fn a_joining_host_serves_no_client_before_it_has_the_state() {
             assert!(reply.status == 200 && is_whole, "{} answers {line}: {reply}", node.name);
         }
     }
-    let root = konsulctl::run_ok(first, "acl enable --anonymous none");
+    let root = konsulctl::enable_acl(first, "--anonymous none");
     for node in &cluster.spare[2..] {
         for (line, reply) in PROTECTED_REQUESTS.iter().zip(join(node, first, &root, &PROTECTED_REQUESTS)) {
             assert_eq!(reply.status, 403, "{} answers {line} without a token: {reply}", node.name);

@@ -33,7 +33,7 @@ fn deleting_800_tokens_and_200_policies_fails_no_request_and_a_deleted_token_wri
     let cluster = agents(3, 1);
     let leader = &cluster.nodes[cluster.leader()];
     let hosts = [&cluster.nodes[cluster.followers()[0]], &cluster.spare[0], leader];
-    let root = konsulctl::run_ok(leader, "acl enable");
+    let root = konsulctl::enable_acl(leader, "");
     let create =
         |kind: &str, body: Value| expect_ok(&send_as(leader, &root, &format!("PUT /v1/acl/{kind}"), &body.to_string()));
     let create_token = || create("token", json!({ "Policies": [{ "Name": "app" }] }));

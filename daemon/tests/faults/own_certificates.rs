@@ -313,7 +313,6 @@ fn a_host_does_not_join_a_false_cluster_that_an_agents_certificate_has_formed() 
 fn a_server_adds_the_node_that_waits_at_an_address() {
     let (cluster, ca) = start(1, 2);
     let (server, by_command, by_request) = (&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]);
-    run_ok(server, "acl administration hosts");
     for host in [by_command, by_request] {
         ca.equip(host);
         start_waiting(host);

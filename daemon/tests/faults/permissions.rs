@@ -1,14 +1,15 @@
 //! Access control on real nodes: each client can do what its token allows, and nothing else. No node accepts a deleted token.
 
+mod closed;
 mod links;
 mod login;
 mod names;
 mod table;
 
 use crate::support::konsulctl;
-use crate::support::send_as;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, Reply, net, skip, wait_until};
+use crate::support::{send_as, send_without_sudo};
 use konsul_api::acl::Token;
 use konsuld::http::{Method, ROUTES, RequiredPermission, Route};
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ const SECRET: &str = "hush";
 /// A cluster with enforced access control.
 struct AclCluster {
     cluster: Cluster,
-    /// The secret of the first management token.
+    /// The secret of a management token.
     root: String,
 }
 
@@ -32,12 +33,11 @@ fn expect_ok(reply: &Reply) -> Value {
 impl AclCluster {
     fn of(cluster: Cluster) -> AclCluster {
         let node = &cluster.nodes[0];
-        let by_address = send_as(node, "", "PUT /v1/acl/mode", r#"{"mode":"watch"}"#);
+        let by_address = send_without_sudo(node, "PUT /v1/acl/mode", r#"{"mode":"watch"}"#);
         assert!(by_address.status == 403 && by_address.text().contains("admin.sock"), "{by_address}");
-        let root = konsulctl::run_ok(node, "acl enable --anonymous none");
+        let root = konsulctl::enable_acl(node, "--anonymous none");
         let again = send_as(node, "", "PUT /v1/acl/bootstrap", "");
         assert!(again.status == 403 && again.text().contains("ACL bootstrap no longer allowed"), "{again}");
-        assert_eq!(send_as(node, "", "PUT /v1/acl/bootstrap", r#"{"BootstrapSecret":"short"}"#).status, 400);
         AclCluster { root, cluster }
     }
 
@@ -176,7 +176,12 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
     for token in ["", &powerless] {
         for route in ROUTES.iter().filter(|route| route.permission != RequiredPermission::Public) {
             let (line, body) = sample(route, &ids);
-            let reply = send_as(guarded.node(), token, &line, &body);
+            let node = guarded.node();
+            let reply = if token.is_empty() {
+                send_without_sudo(node, &line, &body)
+            } else {
+                send_as(node, token, &line, &body)
+            };
             let is_known =
                 reply.status == 403 || reply.status == 404 || (reply.status == 200 && route.method == Method::Get);
             let is_response = ["/v1/internal/acl/authorize", "/v1/internal/validate/registration", "/v1/txn"]
@@ -380,7 +385,7 @@ fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
     let file = cluster.dir.join("a.kbs");
     let ctl = |line: &str| konsulctl::run_ok(node, line);
     let restore = || ctl(&format!("snapshot restore {} --allow-cluster-change --yes", file.display()));
-    let root = ctl("acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let shown = || expect_ok(&send_as(node, "", "GET /v1/catalog/nodes", "")).as_array().unwrap().len();
     assert_eq!(shown(), 1);
     ctl("acl enable --anonymous none");
@@ -403,7 +408,8 @@ fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
     // Only an administrator may do this. Otherwise the first client that finds the port could restore an archive with a token that it
     // knows.
     let archive = std::fs::read(&file).unwrap();
-    let refused = node.client().request("PUT", "/v1/cluster/archive?allow-cluster-change", &archive).unwrap();
+    let refused =
+        node.client().without_sudo().request("PUT", "/v1/cluster/archive?allow-cluster-change", &archive).unwrap();
     assert!(refused.status == 403 && refused.text().contains("only administrators of a node"), "{refused}");
     let restored = restore();
     let says = ["Access control was restored from the archive: on", "deleted after", "konsulctl acl token list"];

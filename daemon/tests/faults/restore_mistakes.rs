@@ -133,7 +133,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     write_color(node, "red");
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let [accessor, secret] = token_with(node, &root, &json!({ "Name": "app", "Rules": READ_ALL }));
     let [revoked, revoked_secret] = token_with(node, &root, &json!({ "Name": "old", "Rules": READ_ALL }));
     let role: Value = send_as(node, &root, "PUT /v1/acl/role", r#"{"Name":"team"}"#).json();
@@ -181,7 +181,7 @@ fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datac
     let lost = &first.nodes[0];
     let destination = first.dir.join("backups").display().to_string();
     let without_acl = save(lost, &destination, "red");
-    let root = konsulctl::run_ok(lost, "acl enable");
+    let root = konsulctl::enable_acl(lost, "");
     let [_, secret] = token_with(lost, &root, &json!({ "Name": "app", "Rules": READ_ALL, "Datacenters": ["fra1"] }));
     konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
     assert_exit(lost, &format!("snapshot inspect {without_acl}"), 0, "fra1");

@@ -50,7 +50,7 @@ fn a_backup_holds_no_secret_and_the_replicated_state_no_plaintext_secret() {
         assert_eq!(reply.status, 200, "{line}: {reply}");
         reply.json::<serde_json::Value>()
     };
-    let root = konsulctl::run_ok(&node, "acl enable --watch");
+    let root = konsulctl::enable_acl(&node, "--watch");
     let access = rule("PUT /v1/acl/token", &root, r#"{"Description":"t"}"#);
     let shown = rule(&format!("GET /v1/acl/token/{}", access["AccessorID"].as_str().unwrap()), &root, "");
     let access = access["SecretID"].as_str().unwrap();

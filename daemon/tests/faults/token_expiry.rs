@@ -20,7 +20,7 @@ fn a_leader_whose_clock_is_ahead_deletes_only_tokens_that_have_expired() {
     ahead.install(&program);
     ahead.start();
     cluster.wait_healthy();
-    let root = konsulctl::run_ok(right, "acl enable");
+    let root = konsulctl::enable_acl(right, "");
     let valid = create_token(right, &root, "1h");
     create_token(right, &root, "1m");
     konsulctl::run_ok(right, &format!("cluster transfer-leadership {}", ahead.name));

@@ -231,7 +231,7 @@ fn a_signed_token_logs_in_until_its_key_is_compromised_or_its_client_is_disabled
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
     let secret = create_tenant(node);
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let call = |line: &str, body: &Value| {
         let (method, path) = line.split_once(' ').unwrap();
         let header = format!("X-Consul-Token: {root}\r\n");

@@ -223,6 +223,7 @@ impl Node {
         })
         .await;
         node.consensus.membership().write_cluster_id(konsul_state::VERSION_MAX).await.unwrap();
+        node.consensus.membership().admit_founder().await.unwrap();
         let ca = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
         let before = node.consensus.membership().autopilot_config().unwrap();
@@ -313,7 +314,7 @@ impl Node {
                 critical_after: Duration::from_secs(8),
                 audit_retention: None,
             },
-            external_checks: ExternalChecks::new(catalog, metrics.agent.clone(), CheckTls::default()),
+            external_checks: ExternalChecks::new(catalog, metrics.agent.clone(), CheckTls::default(), true),
             ca: Some(ca.clone()),
             address_resolver: CatalogAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agent_liveness: AgentLiveness::new(clock),

@@ -72,6 +72,8 @@ pub(crate) struct Options {
     pub(crate) disk: Disk,
     /// The konsuld that all nodes have at first; `None`: that of this version.
     pub(crate) binary: Option<PathBuf>,
+    /// Whether the cluster has access control from its beginning, as by default. Otherwise its data is open.
+    pub(crate) closed: bool,
 }
 
 impl Options {
@@ -165,6 +167,7 @@ impl Cluster {
                 binary: Mutex::new(options.binary.clone().unwrap_or_else(own_binary)),
                 socket: Mutex::new(None),
                 child: Mutex::new(None),
+                forms_closed: options.closed,
             };
             fs::write(&node.config, config(&dir, &node, &names, &options)).unwrap();
             node
@@ -190,6 +193,7 @@ impl Cluster {
             binary: Mutex::new(own_binary()),
             socket: Mutex::new(None),
             child: Mutex::new(None),
+            forms_closed: false,
         };
         let text = format!(
             "[node]\nname = \"{name}\"\n[storage]\ndata_dir = {:?}\nmap_size = \"1GiB\"\n\

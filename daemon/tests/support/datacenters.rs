@@ -56,6 +56,11 @@ impl<'c> Datacenter<'c> {
         konsulctl::run_ok(self.server(), line)
     }
 
+    /// Enables access control, and returns a management token.
+    pub(crate) fn enable_acl(&self, options: &str) -> String {
+        konsulctl::enable_acl(self.server(), options)
+    }
+
     pub(crate) fn link_token(&self) -> String {
         self.run("cluster generate-token --role datacenter")
     }

@@ -4,22 +4,25 @@ use super::wait::retry_on_eintr;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client with one persistent connection to one node.
+/// A client with one persistent connection to one node. Like an operator, it repeats a request without a token on the admin socket if the node asks for that.
 pub(crate) struct Http {
     address: SocketAddr,
     timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
+    uses_sudo: bool,
 }
 
 /// A response.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
-    pub(super) headers: Vec<(String, String)>,
+    pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
 }
 
@@ -71,11 +74,16 @@ impl Reply {
 
 impl Http {
     pub(crate) fn new(address: SocketAddr) -> Http {
-        Http { address, timeout: TIMEOUT, stream: None }
+        Http::with_timeout(address, TIMEOUT)
     }
 
     pub(crate) fn with_timeout(address: SocketAddr, timeout: Duration) -> Http {
-        Http { address, timeout, stream: None }
+        Http { address, timeout, stream: None, uses_sudo: true }
+    }
+
+    /// Returns a client that never uses the admin socket.
+    pub(crate) fn without_sudo(self) -> Http {
+        Http { uses_sudo: false, ..self }
     }
 
     pub(crate) fn get(&mut self, path: &str) -> Result<Reply, RequestError> {
@@ -99,14 +107,44 @@ impl Http {
         more: &str,
         body: &[u8],
     ) -> Result<Reply, RequestError> {
+        let reply = self.request_on_port(method, path, more, body)?;
+        if self.uses_sudo
+            && !more.contains("X-Consul-Token")
+            && reply.status == 403
+            && let Some(socket) = advised_admin_socket(&reply.text())
+        {
+            return self.request_on_socket(Path::new(socket), method, path, more, body);
+        }
+        Ok(reply)
+    }
+
+    /// Sends a request on a new connection to this Unix socket.
+    pub(super) fn request_on_socket(
+        &self,
+        socket: &Path,
+        method: &str,
+        path: &str,
+        more: &str,
+        body: &[u8],
+    ) -> Result<Reply, RequestError> {
+        let mut stream = UnixStream::connect(socket).map_err(RequestError::NotSent)?;
+        stream.set_read_timeout(Some(self.timeout)).map_err(RequestError::NotSent)?;
+        stream.write_all(&self.message(method, path, more, body)).map_err(RequestError::Unanswered)?;
+        read_reply(&mut BufReader::new(stream)).map_err(RequestError::Broken)
+    }
+
+    fn message(&self, method: &str, path: &str, more: &str, body: &[u8]) -> Vec<u8> {
+        let host = if more.starts_with("Host:") { String::new() } else { format!("Host: {}\r\n", self.address) };
+        let head = format!("{method} {path} HTTP/1.1\r\n{host}{more}Content-Length: {}\r\n\r\n", body.len());
+        [head.as_bytes(), body].concat()
+    }
+
+    fn request_on_port(&mut self, method: &str, path: &str, more: &str, body: &[u8]) -> Result<Reply, RequestError> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => self.connect().map_err(RequestError::NotSent)?,
         };
-        let host = if more.starts_with("Host:") { String::new() } else { format!("Host: {}\r\n", self.address) };
-        let head = format!("{method} {path} HTTP/1.1\r\n{host}{more}Content-Length: {}\r\n\r\n", body.len());
-        let mut message = head.into_bytes();
-        message.extend_from_slice(body);
+        let message = self.message(method, path, more, body);
         stream.get_mut().write_all(&message).map_err(RequestError::Unanswered)?;
         match retry_on_eintr(|| stream.fill_buf().map(<[u8]>::len)) {
             Ok(0) => return Err(RequestError::Unanswered(io::ErrorKind::UnexpectedEof.into())),
@@ -130,6 +168,12 @@ impl Http {
         stream.set_write_timeout(Some(self.timeout))?;
         Ok(BufReader::new(stream))
     }
+}
+
+/// Returns the socket that the refusal of an administrative request names.
+pub(crate) fn advised_admin_socket(refusal: &str) -> Option<&str> {
+    let (_, advice) = refusal.split_once("only administrators of a node may do this")?;
+    Some(advice.split_once("--server unix://")?.1.split_once('`')?.0)
 }
 
 fn line(from: &mut impl BufRead) -> io::Result<String> {

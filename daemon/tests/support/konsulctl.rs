@@ -57,10 +57,18 @@ pub(crate) fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
     serde_json::from_value(recovered.next().unwrap()["result"].take()).unwrap()
 }
 
-/// Forms a cluster that every client may administer, because the tests send requests over HTTP.
+/// Forms a cluster with this node.
 pub(crate) fn form(node: &Node) {
     run_ok(node, "cluster init");
-    run_ok(node, "acl administration everyone");
+}
+
+/// Enables access control with these options, and returns the secret of a new management token. Without `--anonymous`, clients without a
+/// token may read the catalog from any address.
+#[track_caller]
+pub(crate) fn enable_acl(node: &Node, options: &str) -> String {
+    let anonymous = if options.contains("--anonymous") { "" } else { " --anonymous discovery" };
+    run_ok(node, format!("acl enable{anonymous} {options}").trim_end());
+    run_ok(node, "acl token create --management")
 }
 
 /// Puts waiting nodes into one cluster: the first one forms it, and the others join with its token.

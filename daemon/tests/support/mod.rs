@@ -37,7 +37,7 @@ use std::io::Write;
 pub(crate) use cluster::{Cluster, Options, Timing};
 pub(crate) use http::{Http, Reply, RequestError};
 pub(crate) use konsulctl::joined_cluster;
-pub(crate) use node::{Node, send_as};
+pub(crate) use node::{Node, send_as, send_without_sudo};
 pub(crate) use port::own_address;
 pub(crate) use wait::wait_until;
 pub(crate) use workload::{Outcome, Writers, check_writes};

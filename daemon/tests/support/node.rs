@@ -38,6 +38,8 @@ pub(crate) struct Node {
     /// The socket for HTTP, if the test holds it. Each process gets a copy.
     pub(super) socket: Mutex<Option<TcpListener>>,
     pub(super) child: Mutex<Option<Child>>,
+    /// Whether a cluster that this node forms has access control, as by default.
+    pub(super) forms_closed: bool,
 }
 
 impl Node {
@@ -63,6 +65,10 @@ impl Node {
         };
         command.arg("--config").arg(&self.config);
         command.env("RUNTIME_DIRECTORY", self.runtime_dir());
+        // A variable, because earlier releases refuse a file with this key.
+        if !self.forms_closed {
+            command.env("KONSUL_CLUSTER_OPEN", "true");
+        }
         if self.credentials.exists() {
             command.env("CREDENTIALS_DIRECTORY", &self.credentials);
         }
@@ -204,8 +210,15 @@ impl Node {
         Http::with_timeout(self.http, STATUS_TIMEOUT).get(path)
     }
 
+    /// Sends a request on the admin socket.
+    pub(crate) fn admin_request(&self, method: &str, path: &str, body: &[u8]) -> Result<Reply, RequestError> {
+        self.client().request_on_socket(&self.data_dir.join("admin.sock"), method, path, "", body)
+    }
+
     pub(crate) fn status(&self) -> Result<ClusterStatus, String> {
-        let reply = self.get("/v1/cluster/status").map_err(|e| format!("{}: {e}", self.name))?;
+        const PATH: &str = "/v1/cluster/status";
+        let reply = if self.forms_closed { self.admin_request("GET", PATH, b"") } else { self.get(PATH) };
+        let reply = reply.map_err(|e| format!("{}: {e}", self.name))?;
         if reply.status != 200 {
             return Err(format!("{}: {reply}", self.name));
         }
@@ -277,6 +290,12 @@ impl Node {
 pub(crate) fn tail(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
+}
+
+/// Sends a request without a token, and does not repeat it on the admin socket if it is refused.
+pub(crate) fn send_without_sudo(node: &Node, line: &str, body: &str) -> Reply {
+    let (method, path) = line.split_once(' ').unwrap();
+    node.client().without_sudo().request(method, path, body.as_bytes()).unwrap()
 }
 
 /// Sends a request such as `PUT /v1/kv/a` with this token. An empty token sends none.

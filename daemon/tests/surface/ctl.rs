@@ -5,6 +5,7 @@ mod coverage;
 mod restart;
 
 use crate::support::ctl::konsulctl;
+use crate::support::http::advised_admin_socket;
 use crate::support::{Cluster, wait_until};
 use crate::surface::three_voters;
 use coverage::COVERAGE;
@@ -40,7 +41,15 @@ impl Ctl {
     }
 
     fn run(&self, node: SocketAddr, line: &str) -> Output {
-        self.command(node, line).output().unwrap()
+        let output = self.command(node, line).output().unwrap();
+        // Like an operator, it repeats an administrative command on the admin socket.
+        let printed = [&output.stderr, &output.stdout].map(|bytes| String::from_utf8_lossy(bytes)).concat();
+        match advised_admin_socket(&printed) {
+            Some(socket) => {
+                self.command(node, line).env("KONSUL_HTTP_ADDR", format!("unix://{socket}")).output().unwrap()
+            }
+            None => output,
+        }
     }
 
     /// Returns the output of a command, which must succeed.
@@ -91,8 +100,9 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const APPLICATION_ROUTES: [&str; 16] = [
+const APPLICATION_ROUTES: [&str; 17] = [
     "/.well-known/",
+    "/v1/acl/bootstrap",
     "/v1/acl/list",
     "/v1/agent/",
     "/v1/catalog/",

@@ -144,20 +144,20 @@ fn the_error_for_an_oversized_value_names_the_limit_and_its_setting_even_after_a
 fn a_connection_stays_usable_after_a_refusal_unless_the_response_says_connection_close() {
     let cluster = single_node("");
     let node = &cluster.nodes[0];
-    // Refused before the body is read, because access control is off.
+    // Refused before the body is read, because it needs the admin socket.
     let head = |bytes: usize| format!("PUT /v1/acl/policy HTTP/1.1\r\nHost: n\r\nContent-Length: {bytes}\r\n\r\n");
     let mut stream = send(node, &head(2));
     // The body comes in a packet of its own.
     std::thread::sleep(Duration::from_millis(50));
     stream.get_mut().write_all(b"{}").unwrap();
     let refused = client::receive(&mut stream, false).unwrap();
-    assert_eq!((refused.status, refused.header("Connection")), (401, None), "{refused:?}");
+    assert_eq!((refused.status, refused.header("Connection")), (403, None), "{refused:?}");
     stream.get_mut().write_all(get("absent").as_bytes()).unwrap();
     assert_eq!(client::receive(&mut stream, false).unwrap().status, 404);
     // The body is too large to be discarded, or never comes.
     for bytes in [1 << 20, 2] {
         let refused = client::receive(&mut send(node, &head(bytes)), false).unwrap();
-        assert_eq!((refused.status, refused.header("Connection")), (401, Some("close")), "{refused:?}");
+        assert_eq!((refused.status, refused.header("Connection")), (403, Some("close")), "{refused:?}");
     }
 }
 

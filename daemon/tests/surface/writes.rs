@@ -1,7 +1,7 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
 use crate::support::datacenters::ignores_datacenter;
-use crate::support::{Cluster, Node, Options, wait_until};
+use crate::support::{Cluster, Http, Node, Options, Reply, wait_until};
 use crate::surface::client::{self, Address, RawResponse, Request};
 use konsul_api::cluster::{ClusterStatus, Role};
 use konsuld::http::{Method, ROUTES, RequestBody, Route, WritesState};
@@ -28,7 +28,11 @@ const READING_TXN: &str = r#"[{"KV":{"Verb":"get","Key":"canary/kept"}}]"#;
 const BATCH: &str = r#"{"ops":[{"op":"set","key":"canary/batch","value":"dg=="}]}"#;
 
 fn send(node: SocketAddr, request: &Request) -> RawResponse {
-    client::send(Address(node), request).unwrap_or_else(|e| panic!("{} {}: {e}", request.method, request.path))
+    let Request { method, path, headers, body, .. } = request;
+    let more: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let reply = Http::new(node).request_with(method, path, &more, body.as_deref().unwrap_or_default());
+    let Reply { status, headers, body } = reply.unwrap_or_else(|e| panic!("{method} {path}: {e}"));
+    RawResponse { status, headers, body }
 }
 
 fn status(node: SocketAddr) -> ClusterStatus {
@@ -177,8 +181,9 @@ fn check_processed(response: &RawResponse, status: u16, what: &str) {
     let body = String::from_utf8_lossy(&response.body);
     assert_eq!(response.status, status, "{what}: {body}");
     assert!(!was_sent_elsewhere(response), "{what}");
-    // The response to a restore also has `dry_run`, its abort `running`, and access control has `bootstrapped` and `key_list`, all false.
-    let reported = ["dry_run", "running", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
+    // The response to a restore also has `dry_run`, its abort `running`, and access control has three settings, all false.
+    let reported =
+        ["dry_run", "running", "bootstrapped", "key_list", "local_lookup"].map(|name| format!("\"{name}\":false"));
     let others = reported.iter().fold(body.to_string(), |rest, reported| rest.replace(reported, ""));
     assert!(!others.contains("false"), "{what}: {body}");
 }

@@ -65,7 +65,7 @@ fn local_administrators_form_a_cluster_and_the_audit_records_their_process() {
     assert_eq!(code, 200, "{token}");
     // Only the admin socket may administer this cluster, so other programs of this host may not.
     let http = status["node"]["listening"].as_array().unwrap().iter().find(|l| l["name"] == "http").unwrap();
-    let client = || Http::new(http["address"].as_str().unwrap().parse().unwrap());
+    let client = || Http::new(http["address"].as_str().unwrap().parse().unwrap()).without_sudo();
     for (method, path) in [("POST", "/v1/cluster/join-token"), ("GET", "/v1/snapshot")] {
         let refused = client().request(method, path, b"").unwrap();
         assert!(refused.status == 403 && refused.text().contains("only administrators of a node"), "{refused}");

@@ -105,7 +105,7 @@ impl Manager {
         if !held.is_empty() {
             command.env("LISTEN_FDS", held.len().to_string()).env("LISTEN_FDNAMES", names.join(":"));
         }
-        command.env("NOTIFY_SOCKET", self.path("notify")).envs(service.environment);
+        command.env("NOTIFY_SOCKET", self.path("notify")).env("KONSUL_CLUSTER_OPEN", "true").envs(service.environment);
         let out = File::options().create(true).append(true).open(&log).unwrap();
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out);
         Daemon { child: command.spawn().unwrap(), log }

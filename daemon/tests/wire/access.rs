@@ -25,7 +25,7 @@ fn wait_blocked(server: &Node, count: f64) {
 fn blocking_acl_queries_wait_until_the_acl_data_changes() {
     let cluster = agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    let root = konsulctl::run_ok(server, "acl enable");
+    let root = konsulctl::enable_acl(server, "");
     let put = |kind: &str, body: &str| send_as(server, &root, &format!("PUT /v1/acl/{kind}"), body);
     let powerless = expect_ok(&put("token", "{}"));
     let [accessor, secret] = ["AccessorID", "SecretID"].map(|name| powerless[name].as_str().unwrap());
@@ -63,7 +63,7 @@ fn blocking_acl_queries_wait_until_the_acl_data_changes() {
 fn a_client_without_a_permission_adds_no_entry_to_the_log() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = konsulctl::run_ok(node, "acl enable");
+    let root = konsulctl::enable_acl(node, "");
     let host = json!({ "Node": "h1", "Address": "10.0.0.1" });
     expect_ok(&send_as(node, &root, "PUT /v1/catalog/register", &host.to_string()));
     let check = json!({ "Node": "h1", "CheckID": "gone", "ServiceID": "web1" });

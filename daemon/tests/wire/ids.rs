@@ -24,7 +24,7 @@ struct Hosts {
 impl Hosts {
     fn start() -> Hosts {
         let cluster = agents(1, 1);
-        let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable --anonymous none");
+        let root = konsulctl::enable_acl(&cluster.nodes[0], "--anonymous none");
         Hosts { cluster, root }
     }
 

@@ -84,7 +84,7 @@ impl Drop for Node {
 fn command(data: &std::path::Path, http: SocketAddr) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_konsuld"));
     command.arg("--data-dir").arg(data).arg("--http").arg(http.to_string()).arg("--node-name").arg("wire");
-    command.args(["--set", "agent.script_checks=all"]).stdout(Stdio::null());
+    command.args(["--set", "agent.script_checks=all", "--set", "cluster.open=true"]).stdout(Stdio::null());
     command
 }
 

@@ -81,7 +81,7 @@ fn mistakes_of_clients_are_refused_with_their_reason_and_registrations_are_logge
 fn objects_of_access_control_are_read_back_as_they_were_written() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let root = &konsulctl::run_ok(node, "acl enable");
+    let root = &konsulctl::enable_acl(node, "");
     let end = "2099-01-01T00:00:00+02:00";
     let wanted =
         json!({ "Description": "app", "ExpirationTime": end, "Policies": [{ "Name": "builtin/global-read-only" }] });

@@ -62,7 +62,7 @@ struct Server {
 impl Server {
     fn start() -> Server {
         let cluster = Cluster::start(1);
-        let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable");
+        let root = konsulctl::enable_acl(&cluster.nodes[0], "");
         let server = Server { cluster, root };
         for request in ["PUT catalog/register", "POST query", "PUT event/fire/deploy"] {
             let reply = server.send(request, &body(request, "web").to_string());

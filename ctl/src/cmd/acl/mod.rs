@@ -11,18 +11,15 @@ mod token;
 use crate::cluster::links::fetch_links;
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
-    client::{ApiRequest, Client, ClientError, path::Path},
+    client::{ApiRequest, Client, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     output::{self, yes_no},
 };
-use hyper::header::HeaderValue;
-use konsul_api::acl::{
-    AdminAccess as Who, BootstrapResponse, Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token,
-};
+use konsul_api::acl::{Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token};
 use serde_json::json;
 
-/// DNS, HAProxy and Prometheus send no token.
+/// The rules of `--anonymous discovery`.
 const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n";
 
 /// `konsulctl acl …`.
@@ -30,22 +27,10 @@ const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_p
 pub(crate) enum AclCommand {
     /// Enable access control, or only record what it would deny (--watch)
     Enable(EnableArgs),
-    /// Disable access control, so that every client has full access
-    #[command(after_help = "Tokens, policies and roles are kept.\n\nExamples:\n  sudo konsulctl acl disable")]
+    /// Let every client read and write keys and services, or confirm that it stays so
+    #[command(after_help = "Tokens, policies and roles are kept. Administration then needs sudo on a server.\n\n\
+                            Examples:\n  sudo konsulctl acl disable")]
     Disable,
-    /// Choose which clients may administer the cluster while access control is off
-    #[command(
-        after_help = "Administration means changing members, join tokens, autopilot and the certificate authority, \
-                      reading backups and restoring them. With `hosts`, it requires sudo on a node, which is the \
-                      default for clusters created by `sudo konsulctl cluster init`. With access control on, a token with \
-                      these permissions is sufficient on every node.\n\n\
-                      Examples:\n  sudo konsulctl acl administration hosts"
-    )]
-    Administration {
-        /// Clients that may administer the cluster
-        #[arg(value_enum, value_name = "WHO")]
-        who: AdminAccessArg,
-    },
     /// Show whether access control is off, in watch mode, or on
     #[command(after_help = "Examples:\n  konsulctl acl status\n  konsulctl acl status --json")]
     Status,
@@ -96,9 +81,8 @@ pub(crate) enum AclCommand {
 /// `konsulctl acl enable`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it on a node of the cluster, where it needs no token. The first run prints the first management \
-                  token: keep it in a safe place. Clients without a token may still read hosts and services, because \
-                  DNS, HAProxy and Prometheus send no token.\n\n\
+    after_help = "A new cluster has access control from its beginning, so this is for one that is open. Run it on a server, \
+                  where it needs no token. It creates no token either; see `konsulctl acl token create`.\n\n\
                   Examples:\n  sudo konsulctl acl enable --watch   # refuse nothing yet\n  \
                   sudo konsulctl acl refusals         # a day later\n  \
                   sudo konsulctl acl enable"
@@ -107,7 +91,7 @@ pub(crate) struct EnableArgs {
     /// Only record what would be denied. Each use clears that list
     #[arg(long)]
     watch: bool,
-    /// Permissions of clients without a token [default: unchanged; the first time discovery]
+    /// Permissions of clients without a token [default: unchanged; the first time local]
     #[arg(long, value_enum)]
     anonymous: Option<AnonymousAccess>,
     /// Require the level `list`, and not just `read`, to list keys [default: unchanged; the first time false]
@@ -117,19 +101,12 @@ pub(crate) struct EnableArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum AnonymousAccess {
-    /// Read hosts and services
+    /// Use DNS, and look up hosts and services on their own host
+    Local,
+    /// Use DNS, and look up hosts and services from any host
     Discovery,
-    /// No permissions
+    /// No permissions, not even in DNS
     None,
-}
-
-/// The argument of `konsulctl acl administration`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum AdminAccessArg {
-    /// Every client
-    Everyone,
-    /// Only administrators of a node
-    Hosts,
 }
 
 /// An operation.
@@ -147,7 +124,6 @@ pub(crate) async fn run(acl: AclCommand, context: &Context) -> anyhow::Result<Ex
     match acl {
         AclCommand::Enable(args) => enable(&args, context).await,
         AclCommand::Disable => disable(context).await,
-        AclCommand::Administration { who } => set_administrators(who, context).await,
         AclCommand::Status => context.send_and_print(&ApiRequest::get("/v1/acl/mode"), describe_mode).await,
         AclCommand::Refusals(args) => refusals::run(&args, context).await,
         AclCommand::Can(permission) => check_permission(&permission, context).await,
@@ -170,83 +146,58 @@ async fn fetch_mode(context: &Context) -> anyhow::Result<ModeResponse> {
     Ok(context.client.get("/v1/acl/mode").await?)
 }
 
-async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeResponse> {
-    let request = ApiRequest::put("/v1/acl/mode").json(&ModeRequest { mode, administration: None, key_list })?;
-    Ok(client.send_for_json(&request).await?)
+async fn set_mode(wanted: ModeRequest, client: &Client) -> anyhow::Result<ModeResponse> {
+    Ok(client.send_for_json(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?)
 }
 
 async fn disable(context: &Context) -> anyhow::Result<Exit> {
     let before = fetch_mode(context).await?;
-    if before.mode == Mode::Off {
+    if before.mode == Mode::Off && before.open_confirmed {
         return context.output.print_result(&before, || "unchanged: access control is off".to_owned());
     }
-    let now = set_mode(Mode::Off, None, &context.client).await?;
-    context.output.print_result(&now, || "Every client may do everything.".to_owned())
+    let now = set_mode(ModeRequest { mode: Mode::Off, ..ModeRequest::default() }, &context.client).await?;
+    context.output.print_result(&now, || "Every client may read and write keys and services.".to_owned())
 }
 
-/// Enables access control in three steps: creates the first token if there is none, grants the permissions of clients without a token,
-/// and sets the mode. The mode comes last, so that access control is enforced only after clients have the permissions that they need.
+/// Grants the permissions of clients without a token, and then sets the mode. So access control is enforced only after clients have the
+/// permissions that they need.
 async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
+    let client = &context.client;
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
+    let is_first_time = before.mode == Mode::Off && !before.bootstrapped;
+    let anonymous = args.anonymous.or(is_first_time.then_some(AnonymousAccess::Local));
     let mut current = before.clone();
-    let mut first_secret = None;
-    // Both branches change the mode `off` to `watch`, which refuses no request.
-    if !before.bootstrapped {
-        match create_first_token(before.mode, context).await {
-            Ok(created) => {
-                current.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
-                first_secret = Some(created.id);
-            }
-            // The same command may run on several hosts at once, and only one of them gets the token.
-            Err(error) => match fetch_mode(context).await {
-                Ok(now) if now.bootstrapped && error_status(&error) == Some(403) => current = now,
-                Ok(_) | Err(_) => return Err(error),
-            },
+    let mut changes_anonymous = false;
+    if let Some(anonymous) = anonymous {
+        // A token can be changed only while access control is not off. Watch mode refuses no request.
+        let mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
+        let gains_lookup = anonymous == AnonymousAccess::Local && !before.local_lookup;
+        if mode != before.mode || gains_lookup {
+            let request = ModeRequest { mode, local_lookup: gains_lookup.then_some(true), key_list: None };
+            current = set_mode(request, client).await?;
         }
-    } else if before.mode == Mode::Off && args.anonymous.is_some() {
-        current = set_mode(Mode::Watch, None, &context.client).await?;
+        changes_anonymous = grant_anonymous(anonymous, client).await?;
     }
-    let token = first_secret.as_deref().map(HeaderValue::from_str).transpose()?;
-    let client = context.client.recreate().with_token(token);
-    let has_created_token = first_secret.is_some();
-    let changes_anonymous = match args.anonymous {
-        Some(anonymous) => grant_anonymous(anonymous, &client).await?,
-        None if !before.bootstrapped => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
-        None => false,
-    };
+    let loses_lookup = current.local_lookup && anonymous.is_some_and(|anonymous| anonymous != AnonymousAccess::Local);
     let changes_key_list = args.key_list.is_some_and(|key_list| key_list != current.key_list);
     // The mode `watch` is set even if it is the current one, because that clears the list of refusals.
-    if args.watch || current.mode != wanted || changes_key_list {
-        current = set_mode(wanted, args.key_list, &client).await?;
+    if args.watch || current.mode != wanted || changes_key_list || loses_lookup {
+        let request =
+            ModeRequest { mode: wanted, local_lookup: loses_lookup.then_some(false), key_list: args.key_list };
+        current = set_mode(request, client).await?;
     }
-    let secret = first_secret.unwrap_or_default();
-    context.output.print_result(&json!({ "mode": current.mode, "token": secret }), || secret.clone())?;
+    context.output.print_result(&current, String::new)?;
     let is_unchanged = current == before && !changes_anonymous;
-    let effect = match wanted {
+    context.output.note(match wanted {
         Mode::On if is_unchanged => "unchanged: access control is on",
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
              tokens."
         }
         Mode::Off | Mode::On => "Requests that a token does not allow are refused from now on.",
-    };
-    context.output.note(effect);
-    if has_created_token {
-        context.output.note("This is the first management token. It allows everything: keep it in a safe place.");
-    }
+    });
     Ok(Exit::Done)
-}
-
-fn error_status(error: &anyhow::Error) -> Option<u16> {
-    error.downcast_ref().and_then(ClientError::status)
-}
-
-/// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
-async fn create_first_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
-    let mode = (now == Mode::Off).then(|| Mode::Watch.as_str());
-    let path = Path::new("/v1/acl/bootstrap").with_optional_param("mode", mode);
-    Ok(context.client.send_for_json(&ApiRequest::put(path)).await?)
 }
 
 /// Sets the permissions of clients without a token. Returns whether they had others.
@@ -265,35 +216,18 @@ async fn grant_anonymous(anonymous: AnonymousAccess, client: &Client) -> anyhow:
     Ok(after.hash != before.hash)
 }
 
-async fn set_administrators(who: AdminAccessArg, context: &Context) -> anyhow::Result<Exit> {
-    let administration = Some(match who {
-        AdminAccessArg::Everyone => Who::Everyone,
-        AdminAccessArg::Hosts => Who::Hosts,
-    });
-    let request = ModeRequest { mode: fetch_mode(context).await?.mode, administration, key_list: None };
-    let request = ApiRequest::put("/v1/acl/mode").json(&request)?;
-    context.send_and_print(&request, |now: &ModeResponse| describe_administrators(now).to_owned()).await
-}
-
-fn describe_administrators(now: &ModeResponse) -> &'static str {
-    match (now.mode, now.administration) {
-        (Mode::On, _) => "clients with these permissions",
-        (_, Who::Everyone) => "every client",
-        (_, Who::Hosts) => "administrators of a node",
-    }
-}
-
 fn describe_mode(now: &ModeResponse) -> String {
     let meaning = match now.mode {
-        Mode::Off => "off: every client may do everything",
+        Mode::Off => "off: every client may read and write keys and services",
         Mode::Watch => "watch: nothing is refused, but refusals are recorded",
         Mode::On => "on: requests that a token does not allow are refused",
     };
-    output::format_fields(&[
-        ("Access control", meaning.to_owned()),
-        ("Administration", describe_administrators(now).to_owned()),
-        ("First token created", yes_no(now.bootstrapped).to_owned()),
-    ])
+    let without_token = match now.mode {
+        Mode::Off | Mode::Watch => "everything but administration",
+        Mode::On if now.local_lookup => "DNS, lookups on the client's own host, and what the anonymous token allows",
+        Mode::On => "what the anonymous token allows",
+    };
+    output::format_fields(&[("Access control", meaning.to_owned()), ("Without a token", without_token.to_owned())])
 }
 
 impl PermissionArgs {

@@ -8,7 +8,7 @@ use crate::{
     context::Context,
 };
 use hyper::header::HeaderValue;
-use konsul_api::acl::{AdminAccess, Mode, ModeResponse, PermissionDenial};
+use konsul_api::acl::{Mode, ModeResponse, PermissionDenial};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;
 
@@ -19,9 +19,7 @@ const CHECK_NAME: &str = "access control";
 pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &Context) -> Option<Finding> {
     let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
-        // Clients of an agent always need a token to administer the cluster.
-        let administration = if is_agent { AdminAccess::Hosts } else { now.administration };
-        return Some(disabled_finding(settings, administration));
+        return Some(disabled_finding(settings, now.open_confirmed));
     }
     let in_clear_text =
         api_addresses(settings).into_iter().find(|(key, address)| *key == "http.listen" && !address.ip().is_loopback());
@@ -30,13 +28,18 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
         let remedy = "set https.listen for Prometheus and other remote clients, and http.listen to 127.0.0.1:8500";
         return Some(warning(CHECK_NAME, found, remedy));
     }
-    // The refusals that an agent could read are those of the servers.
-    if now.mode == Mode::On || is_agent {
+    if now.mode == Mode::On {
         return Some(ok(CHECK_NAME, now.mode.as_str()));
     }
     // Without the permission to read refusals, the finding shows at least the mode.
-    let refusals: Vec<PermissionDenial> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
-    Some(if refusals.is_empty() {
+    let refusals: Vec<PermissionDenial> =
+        if is_agent { Vec::new() } else { context.client.get("/v1/acl/refusals").await.unwrap_or_default() };
+    Some(if refusals.is_empty() && !now.open_confirmed {
+        let found = "watched: every client can still read and write keys and services";
+        warning(CHECK_NAME, found, "when all clients have tokens: sudo konsulctl acl enable")
+    } else if refusals.is_empty() && is_agent {
+        ok(CHECK_NAME, now.mode.as_str())
+    } else if refusals.is_empty() {
         ok(CHECK_NAME, "watched: the servers that answer would have refused no request")
     } else {
         let found = format!("watched: clients lack {} permissions", refusals.len());
@@ -78,11 +81,10 @@ pub(super) async fn check_default_token(settings: &DaemonSettings, context: &Con
 }
 
 /// Describes the effect of disabled access control: which clients can do what.
-fn disabled_finding(settings: &DaemonSettings, administration: AdminAccess) -> Finding {
+fn disabled_finding(settings: &DaemonSettings, is_confirmed: bool) -> Finding {
     const ENABLE_HINT: &str =
         "sudo konsulctl acl enable --watch shows what clients need before sudo konsulctl acl enable";
-    let everyone = administration == AdminAccess::Everyone;
-    let what = if everyone { "administers the cluster" } else { "reads and writes keys and services" };
+    let what = "reads and writes keys and services";
     let is_for_others = |(key, address): &(&str, SocketAddr)| match *key {
         "http.listen" => !address.ip().is_loopback(),
         "https.listen" => !address.ip().is_loopback() && !settings.requires_client_cert(),
@@ -92,13 +94,9 @@ fn disabled_finding(settings: &DaemonSettings, administration: AdminAccess) -> F
         let found = format!("off: everyone who reaches {key} {address} {what}");
         return warning(CHECK_NAME, found, ENABLE_HINT);
     }
-    if everyone && settings.has_admin_socket() {
-        let found = "off: every user of this host administers the cluster";
-        return warning(
-            CHECK_NAME,
-            found,
-            "sudo konsulctl acl administration hosts restricts it to administrators of the hosts",
-        );
+    if !is_confirmed {
+        let remedy = format!("{ENABLE_HINT}; sudo konsulctl acl disable confirms that the cluster stays open");
+        return warning(CHECK_NAME, format!("off: every user of this host {what}"), remedy);
     }
     ok(CHECK_NAME, format!("off: every user of this host {what}; see `konsulctl acl enable --help`"))
 }
@@ -162,7 +160,8 @@ mod tests {
             ("[https]\nlisten = [\"0.0.0.0:8501\"]", FindingLevel::Warning),
             ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", FindingLevel::Ok),
         ] {
-            let found = disabled_finding(&DaemonSettings::parse(config), AdminAccess::Hosts);
+            let found = disabled_finding(&DaemonSettings::parse(config), true);
+            assert_eq!(disabled_finding(&DaemonSettings::parse(config), false).verdict, FindingLevel::Warning);
             assert_eq!(found.verdict, verdict, "{config}: {}", found.found);
         }
     }

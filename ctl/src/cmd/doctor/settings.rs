@@ -2,8 +2,7 @@
 
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown};
 use crate::{
-    backup::archive::daemon::KonsuldRunner, client::server::ADMIN_SOCKET, cmd::start_check, context::Context,
-    migration::is_konsul_on_side_ports,
+    backup::archive::daemon::KonsuldRunner, cmd::start_check, context::Context, migration::is_konsul_on_side_ports,
 };
 use std::{
     net::SocketAddr,
@@ -124,11 +123,6 @@ impl DaemonSettings {
 
     pub(super) fn connections_max(&self) -> u64 {
         self.get_u64("http", "connections_max").unwrap_or(20_000)
-    }
-
-    /// Returns whether the administrators of this host have their own socket.
-    pub(super) fn has_admin_socket(&self) -> bool {
-        Path::new(self.get_str("http", "admin_socket").unwrap_or(ADMIN_SOCKET)).exists()
     }
 
     pub(super) fn default_token_file(&self) -> Option<&str> {

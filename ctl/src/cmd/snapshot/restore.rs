@@ -161,6 +161,8 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
         // If all nodes are lost, there is no node to ask.
         may_query_node: !restore.empty_host,
         is_cross_cluster: safety.allow_cluster_change,
+        // Only these restores bring back all tokens.
+        keeps_revocations: restore.only.is_empty() && (safety.allow_cluster_change || restore.empty_host),
         options_for_hints,
     };
     let state = point_in_time.build_state(source, context).await?;

@@ -91,7 +91,7 @@ fn describe_acl_change(done: &RestoreResponse) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(
-            "This cluster keeps its own policies and tokens. Tokens of the archive that are not valid here: {tokens}"
+            "Access control was restored earlier, and stays as it is. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
     let warning = revoked_tokens_warning(done.tokens, &done.archive.created);
@@ -111,8 +111,8 @@ fn describe_acl_change(done: &RestoreResponse) -> Option<String> {
 pub(super) fn revoked_tokens_warning(tokens: u64, created: &str) -> Option<String> {
     (tokens > 0).then(|| {
         format!(
-            "Tokens that were deleted after {created} are valid again. Find them with `konsulctl acl token list`, and \
-             delete them again. Also repeat any later `client disable` or `tenant rotate --compromised`"
+            "Tokens that were deleted after {created} are valid again, unless this command has read their deletion in the \
+             archived log. Find them with `konsulctl acl token list`, and delete them again. Also repeat any later `client disable` or `tenant rotate --compromised`"
         )
     })
 }

@@ -134,12 +134,9 @@ fn fingerprint(object: &AclObject) -> String {
 
 async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
     let current: ModeResponse = konsul.get("/v1/acl/mode").await?;
-    if !current.bootstrapped {
-        // Creates the first token, so that no client can do so. The mirror deletes it again, because Consul lacks it.
-        konsul.send_for_json::<Value>(&ApiRequest::put("/v1/acl/bootstrap?mode=on")).await?;
-    }
-    if current.mode != Mode::On || current.key_list != key_list {
-        let wanted = ModeRequest { mode: Mode::On, administration: None, key_list: Some(key_list) };
+    if current.mode != Mode::On || current.key_list != key_list || current.local_lookup {
+        // Clients without a token get what Consul's anonymous token allows, and no more.
+        let wanted = ModeRequest { mode: Mode::On, local_lookup: Some(false), key_list: Some(key_list) };
         konsul.send_for_json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }
     Ok(())

@@ -73,10 +73,11 @@ async fn behavior_differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
             "they need no token, so root on a host can register any service; the role konsul-agents limits that";
         found.push(BehaviorDiffers.into_finding("services in files", files));
         found.push(BehaviorDiffers.into_finding("metrics", "Konsul's are at /metrics, which needs no token"));
-    } else if members.iter().any(|member| member["Tags"]["role"] == "node") {
-        let effect = "without access control, only servers accept `consul snapshot`, `leave`, `force-leave` and changes \
-                      by `consul operator`; a backup job has to address a server";
-        found.push(BehaviorDiffers.into_finding("administration on clients of Consul", effect));
+    } else {
+        let effect = "without access control, `consul snapshot`, `leave`, `reload`, `force-leave` and changes by `consul \
+                      operator` work only on the admin socket: run them as root with \
+                      CONSUL_HTTP_ADDR=unix:///run/konsul/admin.sock, and a backup job on a server";
+        found.push(BehaviorDiffers.into_finding("administration", effect));
     }
     Ok(found)
 }

@@ -6,7 +6,7 @@ use super::{
     scope::{ConsulWrites, CopyContext},
 };
 use crate::{
-    client::{ApiRequest, Client},
+    client::Client,
     import::{
         acl::{AclMirror, DnsTokenByHost},
         discovery::mirror::{self, CatalogMirror, TargetSystem},
@@ -23,10 +23,7 @@ use crate::{
     },
 };
 use anyhow::ensure;
-use konsul_api::{
-    acl::{AdminAccess, Mode, ModeRequest, ModeResponse},
-    cluster::ClusterStatus,
-};
+use konsul_api::cluster::ClusterStatus;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -109,9 +106,6 @@ impl ClusterCopier for CopierToKonsul<'_> {
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
         let losses = self.run_pass(&self.scope.consul_client(PortTarget::PortOwner), RAFT_INDEX_HEADROOM).await?;
         keys::clear_sessions(&self.scope.konsul.client).await?;
-        if self.scope.state.accessor.is_none() {
-            allow_anonymous_admin(&self.scope.konsul.client).await?;
-        }
         Ok(losses)
     }
 
@@ -123,15 +117,6 @@ impl ClusterCopier for CopierToKonsul<'_> {
         let writes = if self.scope.state.has_one_server { ConsulWrites::Accepted } else { ConsulWrites::Frozen };
         self.scope.refuse_unprepared_hosts(&self.frozen_consul_client(), writes).await
     }
-}
-
-/// Without access control, Consul lets each client save snapshots and reload. Backup jobs and deployments depend on that.
-async fn allow_anonymous_admin(konsul: &Client) -> anyhow::Result<()> {
-    if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode == Mode::Off {
-        let wanted = ModeRequest { mode: Mode::Off, administration: Some(AdminAccess::Everyone), key_list: None };
-        konsul.send_for_json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
-    }
-    Ok(())
 }
 
 /// Waits until Konsul survives as many failures as Consul.

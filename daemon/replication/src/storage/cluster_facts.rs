@@ -11,7 +11,9 @@ pub enum AclEnforcement {
     /// Access control is off. `revocation_index` is the index of the newest change that revoked permissions. If access control was enabled
     /// since, the state machine refuses a change that carries this index.
     Off { revocation_index: Index },
-    /// Access control is on or in watch mode, or this node has no state yet.
+    /// Access control is in watch mode.
+    Watch,
+    /// Access control is on, or this node has no state yet.
     On,
 }
 
@@ -29,10 +31,12 @@ impl ClusterFactsCache {
     }
 
     pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
-        let enforcement = if view.applied_index()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
-            AclEnforcement::On
-        } else {
-            AclEnforcement::Off { revocation_index: view.revocation_index()? }
+        let enforcement = match view.acl_mode()? {
+            AclMode::Off if view.applied_index()? != Index::ZERO => {
+                AclEnforcement::Off { revocation_index: view.revocation_index()? }
+            }
+            AclMode::Watch => AclEnforcement::Watch,
+            AclMode::Off | AclMode::On => AclEnforcement::On,
         };
         *lock(&self.acl_enforcement) = enforcement;
         self.clock.load_from_view(view)

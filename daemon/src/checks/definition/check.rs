@@ -254,6 +254,7 @@ impl CheckFields {
             deregister_after: self.deregister_after.into(),
             output_bytes_max: if output_bytes == 0 { OUTPUT_BYTES_MAX } else { output_bytes.min(OUTPUT_BYTES_MAX) },
             is_part_of_service: false,
+            is_from_other_host: false,
         })
     }
 

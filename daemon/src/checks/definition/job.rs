@@ -29,6 +29,9 @@ pub struct Job {
     /// Whether a client has sent the check inside the definition of its service, whose next definition then replaces it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_part_of_service: bool,
+    /// Whether a client on another host has defined the check. It must then not reach what only this host can reach.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_other_host: bool,
 }
 
 /// A type of probe, with its parameters.
@@ -237,6 +240,7 @@ mod tests {
             deregister_after: Duration::ZERO,
             output_bytes_max: 4096,
             is_part_of_service: false,
+            is_from_other_host: false,
         };
         let text = job.encode();
         assert!(text.contains(r#""interval":"1m30s""#) && !text.contains("tls_server_name"), "{text}");

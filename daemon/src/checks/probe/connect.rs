@@ -23,19 +23,20 @@ pub(super) struct Dialer<'t> {
     pub(super) tls: &'t CheckTls,
     /// The address of the check, with the result of its lookup.
     looked_up: Option<(Address, io::Result<Vec<SocketAddr>>)>,
+    is_from_other_host: bool,
 }
 
 impl<'t> Dialer<'t> {
     /// Looks up the address before the time of the probe begins, because a silent name server says nothing about the service.
-    pub(super) async fn look_up(address: Option<Address>, tls: &'t CheckTls) -> Dialer<'t> {
-        let Some(address) = address else { return Dialer { tls, looked_up: None } };
+    pub(super) async fn look_up(address: Option<Address>, is_from_other_host: bool, tls: &'t CheckTls) -> Dialer<'t> {
+        let Some(address) = address else { return Dialer { tls, looked_up: None, is_from_other_host } };
         let addresses = timeout(LOOKUP_TIMEOUT, resolve(&address)).await;
         let addresses = addresses.unwrap_or_else(|_elapsed| Err(io::Error::other("the lookup of the name timed out")));
-        Dialer { tls, looked_up: Some((address, addresses)) }
+        Dialer { tls, looked_up: Some((address, addresses)), is_from_other_host }
     }
 
     /// Returns the result of the earlier lookup if that was for this address. Any other address is looked up now.
-    pub(super) async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+    async fn all_addresses(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
         match &self.looked_up {
             Some((known, lookup)) if known == address => match lookup {
                 Ok(addresses) => Ok(addresses.clone()),
@@ -46,10 +47,32 @@ impl<'t> Dialer<'t> {
         }
     }
 
+    /// Returns the addresses that the check may probe. Every connection passes here, also that after a redirect.
+    pub(super) async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+        let mut addresses = self.all_addresses(address).await?;
+        if self.is_from_other_host {
+            addresses.retain(|address| !is_only_for_this_host(address.ip()));
+            if addresses.is_empty() {
+                return Err(io::Error::other(
+                    "a check that was registered from another host may not probe loopback or link-local addresses",
+                ));
+            }
+        }
+        Ok(addresses)
+    }
+
     /// Opens a connection to the first address that accepts one. The probe has the time limit.
     pub(super) async fn connect(&self, address: &Address) -> io::Result<TcpStream> {
         let (stream, _) = konsul_net::connect_after(self.resolve(address), Duration::MAX).await?;
         Ok(stream)
+    }
+}
+
+/// Returns whether services at this address may assume that their client is this host. The unspecified address leads to loopback.
+pub(super) fn is_only_for_this_host(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.is_loopback() || address.is_unspecified() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_loopback() || address.is_unspecified() || address.is_unicast_link_local(),
     }
 }
 

@@ -78,7 +78,7 @@ fn address_of(probe: &Probe) -> Option<Address> {
 /// Runs one probe. Returns `None` for types of checks that are not polled.
 pub(super) async fn run_probe(job: &Job, systemd: &SystemdClient, check_tls: &CheckTls) -> Option<ProbeResult> {
     let output_bytes_max = job.output_bytes_max;
-    let dialer = Dialer::look_up(address_of(&job.probe), check_tls).await;
+    let dialer = Dialer::look_up(address_of(&job.probe), job.is_from_other_host, check_tls).await;
     let probing = async {
         Some(match &job.probe {
             Probe::Tcp { address, tls } => socket::probe_tcp(address, tls.as_ref(), &dialer).await,

@@ -20,6 +20,7 @@ fn job(probe: Probe) -> Job {
         deregister_after: Duration::ZERO,
         output_bytes_max: 4096,
         is_part_of_service: false,
+        is_from_other_host: false,
     }
 }
 
@@ -446,7 +447,7 @@ async fn a_probe_of_the_ipv6_wildcard_address_reaches_an_ipv4_only_server() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
     let tls = CheckTls::default();
-    Dialer::look_up(None, &tls).await.connect(&Address { host: "::".to_owned(), port }).await.unwrap();
+    Dialer::look_up(None, false, &tls).await.connect(&Address { host: "::".to_owned(), port }).await.unwrap();
 }
 
 #[tokio::test]
@@ -458,5 +459,27 @@ async fn a_probe_reaches_an_ipv6_only_server_by_localhost_and_by_an_address_with
         let udp = job(Probe::Udp { address: format!("{host}:{port}") });
         let (status, output) = probe_result(Job { timeout: Duration::from_millis(200), ..udp }).await;
         assert_eq!(status, CheckStatus::Passing, "{output}");
+    }
+}
+
+#[tokio::test]
+async fn a_check_from_another_host_does_not_reach_a_loopback_port() {
+    let address = serve(serve_request).await;
+    let (_, port) = address.rsplit_once(':').unwrap();
+    for host in ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]"] {
+        let address = format!("{host}:{port}");
+        for probe in [Probe::Http(Box::new(http(format!("http://{address}/ok")))), Probe::Tcp { address, tls: None }] {
+            let (status, output) = probe_result(Job { is_from_other_host: true, ..job(probe) }).await;
+            assert!(status == CheckStatus::Critical && output.contains("may not probe loopback"), "{host}: {output}");
+        }
+    }
+}
+
+#[test]
+fn link_local_addresses_are_only_for_this_host_and_private_ones_are_not() {
+    for (address, expected) in
+        [("169.254.7.7", true), ("fe80::7", true), ("::1", true), ("10.0.0.7", false), ("fd00::7", false)]
+    {
+        assert_eq!(connect::is_only_for_this_host(address.parse().unwrap()), expected, "{address}");
     }
 }

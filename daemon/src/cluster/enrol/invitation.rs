@@ -42,7 +42,7 @@ pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, reque
     let response = match (&from.certificate, token.purpose()) {
         (JoinerCertificate::Valid { name }, Purpose::Join { .. }) => {
             tracing::info!(by = %name, from = %from.address, "a server invites this node into its cluster");
-            let by = Requester { actor: name.clone(), address: from.address.to_string(), used_admin_socket: false };
+            let by = Requester { actor: name.clone(), address: from.address.to_string(), wants_open_cluster: false };
             let join = InitOrJoin::Join { token: Box::new(token), preferred_contacts: Vec::new() };
             match node.request(join, by).await {
                 Ok(joined) => EnrolResponse::Joined { node_id: joined.node_id },

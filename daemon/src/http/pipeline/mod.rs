@@ -40,6 +40,7 @@ use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::http::workers::Workers;
 use crate::raft::{Consistency, LeaderContact};
+use crate::storage::AclEnforcement;
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
 use bytes::Bytes;
@@ -267,7 +268,9 @@ async fn handle_route_match(
             let datacenter = &datacenter.name();
             let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
             let headers = with_token.as_deref().unwrap_or(&parts.headers);
-            let caller = permissions::identify_caller(client, &query, headers);
+            let marked = permissions::with_remote_mark(&node, client, headers);
+            let headers = marked.as_deref().unwrap_or(headers);
+            let caller = permissions::identify_caller(route, client, &query, headers);
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
             let answered = dispatch_by_node_state(node, route, &mut request, body).await;
@@ -443,7 +446,9 @@ async fn handle_on_member(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     agent_host::admit_request(context, route, request)?;
-    context.cluster.acl.add_address_in_watch_mode(&mut request.caller, request.client.address());
+    if matches!(context.cluster.consensus.state().acl_enforcement(), AclEnforcement::Watch) {
+        request.caller.set_address(request.client.address());
+    }
     if let Some(datacenter) = outgoing_link::requested_datacenter(route, request) {
         return Box::pin(outgoing_link::handle(context, route, request, &datacenter, body)).await;
     }

@@ -91,6 +91,15 @@ impl Client {
         matches!(self, Client::PlainTcp(address) if !address.ip().to_canonical().is_loopback())
     }
 
+    /// Returns whether the client is a process of this host, or reaches it through one.
+    pub(crate) fn is_on_this_host(&self) -> bool {
+        match self {
+            Client::PlainTcp(address) | Client::Tls(address, _) => address.ip().to_canonical().is_loopback(),
+            Client::AdminSocket(_) => true,
+            Client::Agent(_) | Client::Link(_) => false,
+        }
+    }
+
     /// Returns the agent that sent the request.
     pub(crate) fn agent(&self) -> Option<&AgentClient> {
         match self {

@@ -1,5 +1,6 @@
 //! Recognizes equal reads on an agent.
 
+use crate::http::protocol::headers::name;
 use crate::http::protocol::path;
 use crate::link::PERMISSIONS_HEADER;
 use crate::upstream;
@@ -12,8 +13,14 @@ use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 /// The headers on which the response to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
-const VARY_HEADERS: [HeaderName; 5] =
-    [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER];
+const VARY_HEADERS: [HeaderName; 6] = [
+    HOST,
+    ACCEPT_ENCODING,
+    AUTHORIZATION,
+    HeaderName::from_static("x-consul-token"),
+    PERMISSIONS_HEADER,
+    name::NOT_LOCAL,
+];
 
 /// How long a read waits for the next response. After that, this host checks whether clients still repeat the read.
 const REFRESH_WAIT: &str = "60s";

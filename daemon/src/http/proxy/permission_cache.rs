@@ -1,6 +1,6 @@
 //! The permissions of clients that servers have returned to an agent.
 
-use crate::acl::{Principal, Refusals};
+use crate::acl::{Caller, Refusals};
 use crate::clock::Clock;
 use crate::upstream::{self, LastResponses, Upstream};
 use hyper::Method;
@@ -18,7 +18,7 @@ const CACHE_BYTES_MAX: usize = 16 << 20;
 /// The last permissions of each client, and those that clients lacked.
 #[derive(Default)]
 pub(crate) struct PermissionCache {
-    by_client: Mutex<LastResponses<Principal, CacheEntry, CACHE_BYTES_MAX>>,
+    by_client: Mutex<LastResponses<Caller, CacheEntry, CACHE_BYTES_MAX>>,
     /// Kept until a server knows of them.
     pub(crate) unreported_refusals: Refusals,
 }
@@ -43,31 +43,31 @@ impl PermissionCache {
     /// the index of the newest such change.
     pub(crate) fn get(
         &self,
-        client: Principal,
+        client: &Caller,
         revoked: Index,
         now_ms: u64,
     ) -> Option<(Arc<AgentEnforcedPermissions>, Duration)> {
         let mut entries = lock(&self.by_client);
         let is_valid = |entry: &CacheEntry| entry.is_valid(revoked, now_ms);
-        let CacheEntry { permissions, fetched_at, .. } = entries.get_if_permitted(&client, Instant::now(), is_valid)?;
+        let CacheEntry { permissions, fetched_at, .. } = entries.get_if_permitted(client, Instant::now(), is_valid)?;
         Some((Arc::clone(permissions), fetched_at.elapsed()))
     }
 
     /// Keeps new permissions.
-    pub(crate) fn insert(
-        &self,
-        client: Principal,
-        permissions: Arc<AgentEnforcedPermissions>,
-        revocation_index: Index,
-    ) {
+    pub(crate) fn insert(&self, client: &Caller, permissions: Arc<AgentEnforcedPermissions>, revocation_index: Index) {
         let now = Instant::now();
         let bytes = permissions.rules.iter().map(|rule| size_of_val(rule) + rule.name.len()).sum();
-        lock(&self.by_client).insert(client, CacheEntry { permissions, revocation_index, fetched_at: now }, bytes, now);
+        lock(&self.by_client).insert(
+            client.clone(),
+            CacheEntry { permissions, revocation_index, fetched_at: now },
+            bytes,
+            now,
+        );
     }
 
     /// Forgets a client whose token is not valid any more.
-    pub(crate) fn remove(&self, client: Principal) {
-        lock(&self.by_client).remove(&client);
+    pub(crate) fn remove(&self, client: &Caller) {
+        lock(&self.by_client).remove(client);
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn permissions_cached_before_a_revocation_are_not_used() {
-        let (known, who) = (PermissionCache::default(), Principal::Anonymous);
+        let (known, who) = (PermissionCache::default(), &Caller::without_address(crate::acl::Principal::Anonymous));
         known.insert(who, Arc::default(), Index::new(5));
         assert!(known.get(who, Index::new(5), 0).is_some());
         assert!(known.get(who, Index::new(6), 0).is_none());

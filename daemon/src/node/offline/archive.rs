@@ -30,13 +30,13 @@ pub(super) fn run(work: &OfflineArchiveCommand) -> ExitCode {
             let scratch = scratch.clone().unwrap_or_else(std::env::temp_dir);
             print_result(verify(file, &scratch))
         }
-        OfflineArchiveCommand::Replay { file, segments, to_index, to_time_ms, present, out } => {
+        OfflineArchiveCommand::Replay { file, segments, to_index, to_time_ms, present, later_segments, out } => {
             let until = match (to_index, to_time_ms) {
                 (Some(index), _) => RestoreTarget::Index(*index),
                 (None, Some(ms)) => RestoreTarget::Time(*ms),
                 (None, None) => RestoreTarget::EndOfLog,
             };
-            print_result(replay(file, segments, until, *present, out))
+            print_result(replay(file, segments, until, *present, later_segments.as_deref(), out))
         }
         OfflineArchiveCommand::Keys { file, prefix } => print_result(export_keys(file, prefix)),
     }
@@ -100,6 +100,7 @@ fn replay(
     segments: &Path,
     until: RestoreTarget,
     present: Option<u64>,
+    later_segments: Option<&Path>,
     out: &Path,
 ) -> CommandResult<ReplayResponse> {
     let mut base = open(path)?;
@@ -110,6 +111,10 @@ fn replay(
     let scratch = out.parent().unwrap_or_else(|| Path::new("."));
     let restored = base.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     backup::replay(&restored, &mut log, point).map_err(|error| replay_failure(&error))?;
+    if let Some(later) = later_segments {
+        backup::repeat_revocations(restored.store(), &[segments, later], point.index)
+            .map_err(|error| replay_failure(&error))?;
+    }
     let write_failure = |error| command_failure(format!("write {}", out.display()), &error);
     // The content is written to an unlinked temporary file first, and then copied behind the header.
     let content_path = out.with_extension("content");

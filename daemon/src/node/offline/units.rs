@@ -45,6 +45,7 @@ const DISABLED_UNIT: &str = "[Unit]\nConditionPathExists=!/\n";
 pub(super) struct GeneratedUnits {
     /// The path of each drop-in, relative to the directory of units, and its text.
     pub(super) drop_ins: Vec<(String, String)>,
+    is_agent: bool,
 }
 
 impl GeneratedUnits {
@@ -55,11 +56,15 @@ impl GeneratedUnits {
             encrypted_credentials: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
             has_consul: is_enabled(Path::new("/"), "consul.service"),
         };
-        GeneratedUnits { drop_ins: drop_ins(config, &host) }
+        let is_agent = config.is_ok_and(|config| config.storage.data_dir.join(AGENT_IDENTITY_FILE).exists());
+        GeneratedUnits { drop_ins: drop_ins(config, &host), is_agent }
     }
 
-    /// Returns whether the configuration has an address for the socket unit with this name.
+    /// Returns whether the configuration has an address for the socket unit with this name, and this host needs it.
     pub(super) fn opens_socket(&self, name: &str) -> bool {
+        if self.is_agent && name == "konsul-rpc" {
+            return false;
+        }
         let dir = format!("{name}.socket.d/");
         !self.drop_ins.iter().any(|(path, text)| path.starts_with(&dir) && text.ends_with(DISABLED_UNIT))
     }

@@ -73,9 +73,9 @@ impl View {
         read_mode(&self.store.tables, &self.txn)
     }
 
-    /// Whether only administrators of a host may administer the cluster while access control is off.
-    pub fn is_local_admin_only(&self) -> Result<bool, StateError> {
-        read_bool_setting(&self.store.tables, &self.txn, sm::LOCAL_ADMIN_ONLY_KEY)
+    /// Whether DNS, and clients on the host that they ask, may look up hosts and services without a permission.
+    pub fn acl_allows_local_lookup(&self) -> Result<bool, StateError> {
+        read_bool_setting(&self.store.tables, &self.txn, sm::ACL_LOCAL_LOOKUP_KEY)
     }
 
     /// Whether a list of keys requires the level `list`.
@@ -83,7 +83,7 @@ impl View {
         read_bool_setting(&self.store.tables, &self.txn, sm::ACL_NEEDS_LIST_LEVEL_KEY)
     }
 
-    /// Returns the index at which the first token was created.
+    /// Returns the index at which access control was first enabled.
     pub fn acl_bootstrap_index(&self) -> Result<Option<Index>, StateError> {
         let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_BOOTSTRAP_INDEX_KEY)?;
         let index = record.map(|record| Reader::new(record).u64("index of the first token")).transpose();

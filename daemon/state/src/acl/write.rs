@@ -15,7 +15,7 @@ use crate::schema::{
     ACL_TOKENS, SM, sm,
 };
 use crate::table::TableId;
-use crate::version::{self, VERSION_OF_CLIENT_ISOLATION};
+use crate::version::{self, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
 
@@ -24,11 +24,13 @@ use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
 pub enum AclWrite<'a> {
     /// Sets the mode of access control.
     Mode(AclMode),
-    /// Sets whether only administrators of a host may administer the cluster while access control is off.
+    /// A setting of releases before 2.0, which no longer has an effect: only administrators of a host could administer the cluster.
     LocalAdminOnly(bool),
     /// Sets whether a list of keys requires the level `list` instead of `read`.
     RequireListLevel(bool),
-    /// Creates the first token. This is possible only once.
+    /// Sets whether DNS, and clients on the host that they ask, may look up hosts and services without a permission.
+    LocalLookup(bool),
+    /// Stores a token, and ends the time in which a client may ask for the first one. This is possible only once.
     Bootstrap(AclToken<'a>),
     /// Creates or replaces a policy.
     Policy(AclPolicy<'a>),
@@ -70,6 +72,7 @@ variants!(AclWrite<'a> {
     13 => DeleteExpiredTokens(now_ms),
     14 => LocalAdminOnly(is_so),
     15 => RequireListLevel(is_so),
+    16 => LocalLookup(is_so),
 });
 
 /// The outcome is whether the change was made. It is not made if the object to delete does not exist, or if another client has already
@@ -78,6 +81,10 @@ impl Proposal for AclWrite<'_> {
     type Outcome = bool;
     const COMMAND_TAG: Option<u8> = Some(30);
     const METRIC_LABELS: &'static [&'static str] = &["acl"];
+
+    fn cluster_version_min(&self) -> u32 {
+        if matches!(self, AclWrite::LocalLookup(_)) { VERSION_OF_SAFE_DEFAULTS } else { Self::CLUSTER_VERSION_MIN }
+    }
 
     fn convert_outcome(outcome: Outcome) -> Result<bool, NotApplied> {
         expect_written(outcome)
@@ -96,6 +103,7 @@ impl AclWrite<'_> {
             AclWrite::Mode(_)
             | AclWrite::LocalAdminOnly(_)
             | AclWrite::RequireListLevel(_)
+            | AclWrite::LocalLookup(_)
             | AclWrite::DeletePolicy(_)
             | AclWrite::DeleteRole(_)
             | AclWrite::DeleteToken(_)
@@ -143,6 +151,12 @@ impl<'a> LogCommand<'a> for AclWrite<'a> {
             }
             AclWrite::LocalAdminOnly(is_so) => put_bool_setting(w, index, sm::LOCAL_ADMIN_ONLY_KEY, *is_so),
             AclWrite::RequireListLevel(is_so) => put_bool_setting(w, index, sm::ACL_NEEDS_LIST_LEVEL_KEY, *is_so),
+            AclWrite::LocalLookup(is_so) => {
+                w.put(SM, sm::ACL_LOCAL_LOOKUP_KEY, &[&[u8::from(*is_so)]])?;
+                // Both directions change responses that nodes have cached.
+                record_acl_change(w, index, true);
+                Ok(Outcome::Written(true))
+            }
             AclWrite::Bootstrap(token) => {
                 if w.tables.at(SM).get(&w.txn, sm::ACL_BOOTSTRAP_INDEX_KEY)?.is_some() {
                     return Ok(Outcome::Written(false));

@@ -122,6 +122,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("forget-audit", Command::PruneAudit(PruneAudit { before_ms: 300 })),
         ("acl-mode", Command::Acl(AclWrite::Mode(AclMode::Watch))),
         ("acl-hosts-only", Command::Acl(AclWrite::LocalAdminOnly(true))),
+        ("acl-local-lookup", Command::Acl(AclWrite::LocalLookup(true))),
         ("acl-key-list", Command::Acl(AclWrite::RequireListLevel(true))),
         ("acl-bootstrap", Command::Acl(AclWrite::Bootstrap(acl_token()))),
         ("acl-policy", Command::Acl(AclWrite::Policy(POLICY))),

@@ -112,7 +112,7 @@ fn watch_mode_records_what_a_token_lacks_in_another_datacenter() {
     let cluster = hosts(Options { nodes: 2, ..Options::default() });
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);
     dc1.link_to(&Datacenter::form("dc2", &cluster.nodes[1..], None));
-    let (server, root) = (dc1.server(), dc1.run("acl enable --watch --anonymous none"));
+    let (server, root) = (dc1.server(), dc1.enable_acl("--watch --anonymous none"));
     let only_here = json!({ "Rules": r#"key_prefix "" { policy = "write" }"#, "Datacenters": ["dc1"] });
     let (accessor, secret) = create_token(server, &root, only_here, json!({}));
     let write = || send_as(server, &secret, "PUT /v1/kv/shared/a?dc=dc2", "");

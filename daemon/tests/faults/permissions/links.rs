@@ -141,9 +141,9 @@ fn no_route_gives_a_linked_datacenter_more_than_its_token_and_the_link_allow() {
     let unchecked = [(String::new(), EVERYTHING), ("unknown".to_owned(), EVERYTHING)];
 
     sites.try_all_policies(&unchecked);
-    let root_of_dc2 = sites.dc2.run("acl enable --anonymous none");
+    let root_of_dc2 = sites.dc2.enable_acl("--anonymous none");
     sites.try_all_policies(&unchecked);
-    let root = sites.dc1.run("acl enable --anonymous none");
+    let root = sites.dc1.enable_acl("--anonymous none");
     let tokens = tokens(sites.dc1.server(), &root, &root_of_dc2);
     sites.try_all_policies(&tokens);
     konsulctl::run_ok(sites.dc2.server(), "acl disable");

@@ -6,12 +6,10 @@ use std::net::SocketAddr;
 
 /// Tests access control, and disables it at the end.
 pub(super) fn acl_commands(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
-    assert!(ctl.run_ok(node, "acl status").contains("off: every client may do everything"));
-    assert!(ctl.run_failing(node, "acl administration hosts").contains(as_administrator));
-    let hosts = ctl.run_ok(node, &format!("acl administration hosts {as_administrator}"));
-    assert!(hosts.contains("administrators of a node"), "{hosts}");
-    ctl.run_ok(node, &format!("acl administration everyone {as_administrator}"));
-    let root = ctl.run_ok(node, &format!("acl enable --watch --anonymous none {as_administrator}")).trim().to_owned();
+    assert!(ctl.run_ok(node, "acl status").contains("off: every client may read and write"));
+    assert!(ctl.run_failing(node, "acl enable").contains(as_administrator));
+    ctl.run_ok(node, &format!("acl enable --watch --anonymous none {as_administrator}"));
+    let root = ctl.run_ok(node, &format!("acl token create --management {as_administrator}")).trim().to_owned();
     ctl.run_ok(node, "kv put app/color blue");
     *ctl.token.borrow_mut() = root;
     history(ctl, node);

@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 110] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -41,7 +41,6 @@ pub(super) const COVERAGE: [(&str, &str, &str); 110] = [
     ("GET", "/v1/cluster/audit", "audit"),
     ("GET", "/v1/acl/mode", "acl status"),
     ("PUT", "/v1/acl/mode", "acl enable"),
-    ("PUT", "/v1/acl/bootstrap", "acl enable"),
     ("PUT", "/v1/acl/token/{token}", "acl enable"),
     ("GET", "/v1/acl/refusals", "acl refusals"),
     ("POST", "/v1/internal/acl/authorize", "acl can"),

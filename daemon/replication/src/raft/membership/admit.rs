@@ -9,7 +9,7 @@ use crate::raft_types::{NodeInfo, TypeConfig};
 use crate::storage::Identity;
 use crate::telemetry::events;
 use konsul_api::time::millis;
-use konsul_state::{AdmitMember, FormCluster, JoinRole};
+use konsul_state::{AdmitMember, FormCluster, Index, JoinRole};
 use openraft::error::{ClientWriteError, RaftError};
 
 /// The reason why a node was not admitted.
@@ -37,14 +37,19 @@ pub enum AdmitError {
 }
 
 impl Membership {
-    /// Writes the id of the new cluster into the log, and marks the id of this node as used. Only the first member calls this.
-    pub async fn write_cluster_id(&self, version: u32) -> Result<(), ProposeError> {
-        let Identity { cluster_id, node_id, name, .. } = &self.replica.identity;
-        self.proposer.propose(&FormCluster { cluster_id: *cluster_id, version }).await?;
+    /// Writes the id of the new cluster into the log, and returns the index of that entry. Only the first member calls this.
+    pub async fn write_cluster_id(&self, version: u32) -> Result<Index, ProposeError> {
+        let cluster_id = self.replica.identity.cluster_id;
+        Ok(self.proposer.propose(&FormCluster { cluster_id, version }).await?.index)
+    }
+
+    /// Marks the id of this node as used, which completes the forming of the cluster.
+    pub async fn admit_founder(&self) -> Result<(), ProposeError> {
+        let Identity { node_id, name, .. } = &self.replica.identity;
         self.proposer.propose(&AdmitMember { requested_id: *node_id, name }).await.map(drop)
     }
 
-    /// Whether the state has both entries of [`Membership::write_cluster_id`].
+    /// Whether the state has the entry of [`Membership::admit_founder`].
     pub fn is_cluster_formed(&self) -> bool {
         self.replica.state().view().and_then(|view| Ok(!view.members()?.is_empty())).unwrap_or(false)
     }

@@ -51,12 +51,6 @@ pub(super) struct ImportedAuthMethod {
     pub(super) method: String,
 }
 
-/// The body of a request for the first token. It may be missing.
-#[derive(Debug, Default)]
-pub(super) struct BootstrapBody {
-    pub(super) secret: String,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct PolicyBody(pub(super) AclObjectBody);
 
@@ -89,17 +83,6 @@ impl Object<'_> for ImportedAuthMethod {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("AuthMethod", &mut self.method, "The auth method of the login.");
-    }
-}
-
-impl Object<'_> for BootstrapBody {
-    const GO_NAME: &'static str = "ACLBootstrap";
-
-    // As in Consul 1.8, which reads no body here.
-    const IGNORES_UNKNOWN: bool = true;
-
-    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        list.field("BootstrapSecret", &mut self.secret, "The secret of the token, a UUID. Default: a random one.");
     }
 }
 

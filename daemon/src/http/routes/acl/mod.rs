@@ -31,12 +31,10 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
-    write_route(Method::Put, "/v1/acl/bootstrap", "Create the first token, which allows everything")
-        // Bootstrapping works only once, so it needs no token.
+    write_route(Method::Put, "/v1/acl/bootstrap", "Refused; the admin socket creates the first token")
         .permission(RequiredPermission::OwnToken)
-        .params(&[MODE, DC, PRETTY])
-        .body(RequestBody::optional_json::<body::BootstrapBody>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(bootstrap::bootstrap(context, request, body)))),
+        .params(&[DC, PRETTY])
+        .handler(Handler::OnMember(|context, _, _| Box::pin(bootstrap::refuse(context)))),
     blocking_route("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
         // Every client may read its own token.
         .permission(RequiredPermission::OwnToken)
@@ -150,8 +148,6 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|context, request, _| Box::pin(mode::list_refusals(context, request)))),
 ];
 
-const MODE: Param =
-    Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
 const TOKEN_ACCESSOR: Param = Param::new("token", "The accessor of the token, not its secret.");
 const EXPANDED: Param = Param::flag("expanded", "Also return the roles and policies of the token, with their rules.");
 const IMPORTED_TOKEN: Param = Param::flag(

@@ -4,6 +4,7 @@ use super::{BODY_LIMIT, current_view_if_enabled};
 use crate::acl::api_mode;
 use crate::acl::{Caller, Principal, without_secrets};
 use crate::audit::event;
+use crate::cluster::forming::access::{confirm_open, is_confirmed_open};
 use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_on_other_members, collect_from_members};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
@@ -15,10 +16,10 @@ use crate::http::protocol::headers::{name, text_value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::raft::Consistency;
 use hyper::header::HeaderValue;
-use konsul_api::acl::{AdminAccess, Mode, ModeRequest, ModeResponse, PermissionCheck};
+use konsul_api::acl::{Mode, ModeRequest, ModeResponse, PermissionCheck};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
-use konsul_state::{AclMode, AclWrite, Level, Resource, View};
+use konsul_state::{ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Level, Proposal, Resource, View};
 use sha2::{Digest as _, Sha256};
 
 const REQUEST_LIMIT: BodyLimit =
@@ -27,14 +28,8 @@ const REQUEST_LIMIT: BodyLimit =
 impl Object<'_> for ModeRequest {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.as_str(), mode));
-        let clients = [("everyone", Some(AdminAccess::Everyone)), ("hosts", Some(AdminAccess::Hosts))];
         list.enum_field("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
-        list.enum_field(
-            "administration",
-            &mut self.administration,
-            &clients,
-            "Who administers the cluster while it is off.",
-        );
+        list.field("local_lookup", &mut self.local_lookup, "Whether DNS and clients on loopback may look up services.");
         list.field("key_list", &mut self.key_list, "Whether a list of keys requires the level `list`.");
         list.require(&["mode"]);
     }
@@ -59,11 +54,11 @@ async fn consistent_or_local_view(context: &MemberContext) -> Result<View, ApiEr
 async fn mode_response(context: &MemberContext) -> Result<ModeResponse, ApiError> {
     let view = consistent_or_local_view(context).await?;
     let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
-    let administration = if view.is_local_admin_only()? { AdminAccess::Hosts } else { AdminAccess::Everyone };
     Ok(ModeResponse {
         mode: api_mode(view.acl_mode()?),
         bootstrapped: view.acl_bootstrap_index()?.is_some(),
-        administration,
+        local_lookup: view.acl_allows_local_lookup()?,
+        open_confirmed: is_confirmed_open(&view)?,
         key_list: view.acl_needs_list_level()?,
         cluster_mark: hex(&cluster[..8]),
     })
@@ -81,7 +76,7 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
         .map_err(|error| ApiError::bad_request(format!("{error}; send {{\"mode\": \"off\", \"watch\" or \"on\"}}")))?;
     let before = mode_response(context).await?;
     let stays_off = before.mode == Mode::Off && request.mode == Mode::Off;
-    if stays_off && request.administration.is_none() && request.key_list.is_none() {
+    if stays_off && before.open_confirmed && request.local_lookup.is_none() && request.key_list.is_none() {
         return Ok(api_request.respond_json(&before));
     }
     authorize_mode_change(context, api_request, before.mode).await?;
@@ -90,16 +85,25 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
         Mode::Watch => AclMode::Watch,
         Mode::On => AclMode::On,
     };
-    if let Some(administration) = request.administration {
-        let is_hosts_only = administration == AdminAccess::Hosts;
-        let description = format!("administration={administration:?}").to_lowercase();
-        propose_and_audit(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), description).await?;
+    if let Some(local_lookup) = request.local_lookup
+        && local_lookup != before.local_lookup
+    {
+        let description = format!("local_lookup={local_lookup}");
+        propose_and_audit(context, api_request, &AclWrite::LocalLookup(local_lookup), description).await?;
     }
     if let Some(key_list) = request.key_list {
-        propose_and_audit(context, api_request, AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
+        propose_and_audit(context, api_request, &AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
             .await?;
     }
-    propose_and_audit(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.as_str())).await?;
+    if mode == AclMode::Off && !before.open_confirmed {
+        confirm_open(&context.cluster.consensus).await?;
+    }
+    let description = format!("mode={}", request.mode.as_str());
+    if mode == AclMode::Off || before.bootstrapped || has_anonymous_row(context)? {
+        propose_and_audit(context, api_request, &AclWrite::Mode(mode), description).await?;
+    } else {
+        propose_and_audit(context, api_request, &EnableAcl { mode, token: AclToken::anonymous() }, description).await?;
+    }
     let restarts_refusal_record = request.mode == Mode::Watch || (before.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
     let after = mode_response(context).await?;
@@ -110,14 +114,19 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
     Ok(api_request.respond_json(&after))
 }
 
+/// Returns whether clients without a token may have been granted permissions, which an empty anonymous token would replace.
+fn has_anonymous_row(context: &MemberContext) -> Result<bool, ApiError> {
+    Ok(context.cluster.consensus.state().view()?.acl_token(&ANONYMOUS_ACCESSOR)?.is_some())
+}
+
 async fn propose_and_audit(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    write: AclWrite<'_>,
+    write: &(impl Proposal<Outcome = bool> + Sync),
     description: String,
 ) -> Result<(), ApiError> {
     let attempt = AuditedOperation::begin(context, request, event::ACL_MODE, description);
-    let committed = context.cluster.consensus.propose(&write).await;
+    let committed = context.cluster.consensus.propose(write).await;
     attempt.record_result(&committed);
     committed?;
     Ok(())
@@ -125,7 +134,7 @@ async fn propose_and_audit(
 
 /// While access control is off, there are no tokens, so only an administrator on a host may switch it on. Otherwise the first client that
 /// finds the port could take control of the cluster.
-pub(super) async fn authorize_mode_change(
+async fn authorize_mode_change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     current_mode: Mode,
@@ -136,7 +145,7 @@ pub(super) async fn authorize_mode_change(
     if current_mode != Mode::Off {
         return Ok(context.fresh_acl_guard(request).await?.require_acl_permission(Level::Write)?);
     }
-    Err(context.admin_only_error(request, "switch access control on", ""))
+    Err(context.admin_only_error(request, "change access control", ""))
 }
 
 pub(super) async fn list_refusals(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {

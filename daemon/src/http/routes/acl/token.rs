@@ -65,22 +65,12 @@ pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError>
     Ok(Token { hash: content_hash(&token), ..token })
 }
 
-/// The token that applies to clients without a token, even before any permissions were granted to it.
-pub(super) fn anonymous_token() -> AclToken<'static> {
-    AclToken {
-        accessor: ANONYMOUS_ACCESSOR,
-        secret_hash: permissions::hash_secret(ANONYMOUS_SECRET.as_bytes()),
-        description: "Anonymous Token",
-        ..AclToken::default()
-    }
-}
-
 /// Returns the token for the API, and the fields that an update keeps. The anonymous token exists even without a row.
 fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedFields)>, ApiError> {
     let row = view.acl_token(&accessor)?;
     let (value, create_index, modify_index) = match row {
         Some(row) => (row.value, row.create_index.get(), row.modify_index.get()),
-        None if accessor == ANONYMOUS_ACCESSOR => (anonymous_token(), 1, 1),
+        None if accessor == ANONYMOUS_ACCESSOR => (AclToken::anonymous(), 1, 1),
         None => return Ok(None),
     };
     let token = Token { create_index, modify_index, ..to_api(view, &value)? };
@@ -477,7 +467,7 @@ pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) ->
         let accessor = id_in_path(request, "token")?;
         let token = match view.acl_token(&accessor)? {
             Some(row) => row.value,
-            None if accessor == ANONYMOUS_ACCESSOR => anonymous_token(),
+            None if accessor == ANONYMOUS_ACCESSOR => AclToken::anonymous(),
             None => return Ok(None),
         };
         Ok(Some((AclWrite::DeleteToken(accessor), format!("{} deleted", token_label(&token)))))
@@ -511,7 +501,7 @@ fn tokens_that_allow(
 ) -> Result<Vec<Token>, ApiError> {
     let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
     if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
-        rows.push(anonymous_token());
+        rows.push(AclToken::anonymous());
     }
     let mut tokens = Vec::new();
     for row in rows {

@@ -2,6 +2,7 @@
 //! leader, because an outage of the servers must not withdraw the instances that still work.
 
 use super::service::{may_read_by_id, to_api};
+use crate::acl::shown_checks;
 use crate::http::agent_api::AgentApiContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
@@ -97,7 +98,7 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
                 }
             }
         }
-        let health = health_of(&checks, service, request.datacenter);
+        let health = health_of(&shown_checks(&guard, &checks), service, request.datacenter);
         return Ok(respond(request, http_status_for(&health.aggregated_status), &health.aggregated_status, &health));
     }
     let absent = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
@@ -113,8 +114,10 @@ pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequ
     let services = host_rows.services()?;
     let checks = host_rows.checks()?;
     let instances = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
-    let healths: Vec<AgentServiceHealth> =
-        instances.clone().map(|service| health_of(&checks, service, request.datacenter)).collect();
+    let healths: Vec<AgentServiceHealth> = instances
+        .clone()
+        .map(|service| health_of(&shown_checks(&guard, &checks), service, request.datacenter))
+        .collect();
     if healths.is_empty() {
         return Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }

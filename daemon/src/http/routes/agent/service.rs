@@ -1,7 +1,7 @@
 //! Services and checks of this host: listing and maintenance.
 
 use super::{MAINTENANCE_DURATION, enable_param, encode_json, respond_keyed_by_id};
-use crate::acl::{AclGuard, Visibility};
+use crate::acl::{AclGuard, Visibility, shown_check};
 use crate::checks::{AgentManagedRows, ChecksError, Maintenance};
 use crate::http::agent_api::{AgentApiContext, HostChange};
 use crate::http::change::RequestedChange;
@@ -79,7 +79,9 @@ pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiReque
         (row.value.id.to_owned(), element)
     };
     let elements = move |host_rows: &AgentManagedRows, guard: &AclGuard| {
-        Ok(host_rows.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(id_and_json).collect())
+        let checks = host_rows.checks()?;
+        let visible = checks.iter().filter(|row| guard.may_see_local_check(&row.value));
+        Ok(visible.map(|row| id_and_json(&shown_check(guard, row))).collect())
     };
     respond_keyed_by_id(context, request, CHECK_FIELDS, elements).await
 }

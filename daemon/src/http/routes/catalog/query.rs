@@ -4,7 +4,7 @@ use super::checks::{for_each_with_checks, select_usable, sorted_instances, write
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::CatalogSelector;
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, shown_check, shown_checks};
 use crate::checks::{failing_checks, failing_since_ms};
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
@@ -304,7 +304,7 @@ impl CatalogLookup {
                 if self.shows_instance(guard, instance)
                     && checks.iter().all(|check| check.value.status == CheckStatus::Passing)
                 {
-                    self.write_instance(view, instance, checks, with_state, page)?;
+                    self.write_instance(view, instance, &shown_checks(guard, checks), with_state, page)?;
                 }
                 // The filter may have rejected the instance.
                 Ok(page.written_bytes() > bytes_before)
@@ -312,7 +312,7 @@ impl CatalogLookup {
         } else {
             for_each_with_checks(view, name, near, rows_max, |instance, checks| {
                 if self.shows_instance(guard, instance) {
-                    self.write_instance(view, instance, checks, with_state, page)?;
+                    self.write_instance(view, instance, &shown_checks(guard, checks), with_state, page)?;
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -400,7 +400,9 @@ impl CatalogLookup {
     ) -> Result<(), LookupError> {
         for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
             page.write_element(None, self.filter.as_ref(), |out| {
-                json::write_check(out, check, UnsetTagsFormat::Empty, |host| json::is_checked_host(view, host))
+                json::write_check(out, &shown_check(guard, check), UnsetTagsFormat::Empty, |host| {
+                    json::is_checked_host(view, host)
+                })
             })?;
         }
         Ok(())

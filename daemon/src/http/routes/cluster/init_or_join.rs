@@ -7,7 +7,7 @@ use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJ
 use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::agent_api::ServerApi as _;
-use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext, ListenSocket, WaitingNode};
+use crate::http::config::{HostContext, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, MemberContext};
 use crate::http::permissions::admin_only_error;
 use crate::http::protocol::body::Body;
@@ -21,18 +21,22 @@ use hyper::Response;
 
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 use konsul_api::error_reason::ErrorReason;
+use konsul_state::ANONYMOUS_ACCESSOR;
 use serde_json::Value;
 
 pub(crate) const ROUTES: &[Route] = &[INIT_ROUTE, JOIN_ROUTE];
 
-/// Letting the answering host join another cluster takes the same permission as this route.
 const INIT_ROUTE: Route =
     RouteBuilder::cluster_api(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster")
-        .params(&[DATACENTER, PRETTY])
+        .params(&[DATACENTER, OPEN, PRETTY])
+        .permission(RequiredPermission::Administrator)
         .handler(Handler::OnAnyNode {
             on_member: |context, _, _| ready_future(Err(already_member_error(context))),
             before_join: |waiting, request, _| {
-                Box::pin(async move { init_or_join(waiting, request, parse_init(request)?).await })
+                Box::pin(async move {
+                    let requested_by = require_administrator(&waiting.host, request)?;
+                    init_or_join(waiting, request, requested_by, parse_init(request)?).await
+                })
             },
         });
 
@@ -41,6 +45,8 @@ const DATACENTER: Param = Param::new(
     "datacenter_name",
     "The name of the new datacenter. The node restarts once to use it. Default: `http.datacenter`.",
 );
+
+const OPEN: Param = Param::flag("open", "Let every client read and write keys and services without a token.");
 
 const JOIN_ROUTE: Route = RouteBuilder::cluster_api(
     Method::Post,
@@ -52,7 +58,10 @@ const JOIN_ROUTE: Route = RouteBuilder::cluster_api(
 .handler(Handler::OnAnyNode {
     on_member: |context, request, body| Box::pin(join_or_invite(context, request, body)),
     before_join: |waiting, request, body| {
-        Box::pin(async move { init_or_join(waiting, request, parse_join(read_body(body).await?)?).await })
+        Box::pin(async move {
+            let requested_by = require_administrator(&waiting.host, request)?;
+            init_or_join(waiting, request, requested_by, parse_join(read_body(body).await?)?).await
+        })
     },
 });
 
@@ -78,10 +87,7 @@ async fn join_or_invite(context: &MemberContext, request: &ApiRequest<'_>, body:
         Ok(body) if body.adds_other_node() => invite::invite(context, request, &body).await,
         Err(_) if has_invite_token => Err(ApiError::bad_request(invite::USAGE)),
         // An invalid body is passed on as well, so that a node that cannot join reports that first.
-        parsed => {
-            context.admit_to_route(&INIT_ROUTE, request).await?;
-            join_from_empty_cluster(context, request, parsed).await
-        }
+        parsed => join_from_empty_cluster(context, request, parsed).await,
     }
 }
 
@@ -91,19 +97,20 @@ async fn join_from_empty_cluster(
     request: &ApiRequest<'_>,
     body: Result<JoinClusterRequest, ApiError>,
 ) -> ApiResult {
+    let requested_by = require_administrator(&context.host, request)?;
     let consensus = &context.cluster.consensus;
     let view = consensus.state().view()?;
     // The node itself is a service.
     let has_data = view.key_count()? > 0
         || view.session_count()? > 0
         || view.total_instance_count()? > 1
-        || view.acl_bootstrap_index()?.is_some();
+        || !view.acl_policies()?.is_empty()
+        || view.acl_tokens()?.iter().any(|row| row.value.accessor != ANONYMOUS_ACCESSOR);
     drop(view);
     if has_data || consensus.status().members.len() != 1 {
         return Err(already_member_error(context));
     }
     let kind = parse_join(body?)?;
-    let requested_by = require_administrator(&context.host, request)?;
     context.cluster.init_or_join.request(kind, requested_by).await.map_err(to_api_error)?;
     let identity = consensus.identity();
     let outcome = InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
@@ -119,7 +126,6 @@ pub(crate) async fn join_from_agent(agent: &AgentNode, request: &ApiRequest<'_>,
     let joins_as_server =
         matches!(&kind, InitOrJoin::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
     if joins_as_server {
-        agent.admit_to_route(&INIT_ROUTE, request).await?;
         agent.remove_host(request, None).await?;
     } else if !agent.upstream.is_leader_unreachable() {
         return Err(already_joined_error());
@@ -186,30 +192,16 @@ fn parse_join(request: JoinClusterRequest) -> Result<InitOrJoin, ApiError> {
     Ok(InitOrJoin::Join { token: Box::new(token), preferred_contacts: request.via })
 }
 
-/// Returns whether konsulctl finds the admin socket of this host by itself.
-fn has_default_admin_socket(host: &HostContext) -> bool {
-    host.admin_sockets()
-        .any(|listening: &ListenSocket| listening.is_from_systemd || listening.address == DEFAULT_ADMIN_SOCKET)
-}
-
-/// Returns the client of a host that is in no cluster yet. Every client may let it enter one.
-fn requester(host: &HostContext, request: &ApiRequest<'_>) -> Requester {
-    // Elsewhere, the commands that follow `init` must work without the socket, as they did before.
-    let used_admin_socket = matches!(request.client, Client::AdminSocket(_)) || has_default_admin_socket(host);
-    Requester {
+/// Returns the client that chooses the cluster of this host. That takes the admin socket, because the host will trust that cluster.
+fn require_administrator(host: &HostContext, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
+    if !matches!(request.client, Client::AdminSocket(_)) {
+        return Err(admin_only_error(host, "do this", ""));
+    }
+    Ok(Requester {
         actor: request.with_person(request.client.audit_name()),
         address: request.client.to_string(),
-        used_admin_socket,
-    }
-}
-
-/// Returns the client of a host that leaves its cluster for another one. Where konsulctl finds the admin socket by itself, that takes an
-/// administrator of the host.
-fn require_administrator(host: &HostContext, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
-    if !matches!(request.client, Client::AdminSocket(_)) && has_default_admin_socket(host) {
-        return Err(admin_only_error(host, "let it join another cluster", ""));
-    }
-    Ok(requester(host, request))
+        wants_open_cluster: request.query.has(OPEN.name),
+    })
 }
 
 fn to_api_error(error: InitOrJoinError) -> ApiError {
@@ -223,8 +215,12 @@ fn to_api_error(error: InitOrJoinError) -> ApiError {
     }
 }
 
-async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: InitOrJoin) -> ApiResult {
-    let requested_by = requester(&waiting.host, request);
+async fn init_or_join(
+    waiting: &WaitingNode,
+    request: &ApiRequest<'_>,
+    requested_by: Requester,
+    kind: InitOrJoin,
+) -> ApiResult {
     let outcome = waiting.init_or_join.request(kind, requested_by).await.map_err(to_api_error)?;
     let restarts = false;
     Ok(joined_response(request, &waiting.host, &outcome, restarts))

@@ -1,7 +1,7 @@
 //! Executes prepared queries.
 
 use super::to_api;
-use crate::acl::{AclGuard, Caller};
+use crate::acl::{AclGuard, Caller, shown_checks};
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
@@ -150,7 +150,8 @@ impl Lookup for ResolvedQuery {
             select_usable(view, &service.service, near, page.rows_max(), limit, |instance, checks| {
                 let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
                 if is_selected {
-                    page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
+                    let shown = shown_checks(guard, checks);
+                    page.write_element(None, None, |out| write_with_checks(out, instance, &shown, &self.datacenter))?;
                 }
                 Ok(is_selected)
             })?;

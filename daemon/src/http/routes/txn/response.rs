@@ -1,7 +1,7 @@
 //! The response of a transaction, in Consul's format.
 
 use super::operation::PlannedOp;
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, shown_check};
 use crate::http::context::ApiRequest;
 use crate::http::protocol::json;
 use crate::http::read::large::{DocumentPart, ListDocument};
@@ -172,7 +172,7 @@ fn current_row_json(
         }
         CatalogRow::Check(check) => {
             if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.may_see_check(&row.value)) {
-                write_check(&mut out, &row, |host| rows::is_checked_host(view, host));
+                write_check(&mut out, &shown_check(guard, &row), |host| rows::is_checked_host(view, host));
             }
         }
     }

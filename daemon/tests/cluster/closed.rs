@@ -1,0 +1,98 @@
+//! A cluster with the default access control: signing in, and rebuilding it after the loss of all hosts.
+
+use crate::support::{Cluster, Node, Options, konsulctl, send_as, send_without_sudo};
+use serde_json::Value;
+use std::fs;
+
+fn closed_cluster() -> Cluster {
+    Cluster::with(Options { nodes: 1, closed: true, ..Options::default() })
+}
+
+fn json(node: &Node, line: &str) -> Value {
+    serde_json::from_str(&konsulctl::run_ok(node, &format!("{line} --json"))).unwrap()
+}
+
+fn read_status(node: &Node, token: &str, key: &str) -> u16 {
+    send_as(node, token, &format!("GET /v1/kv/{key}"), "").status
+}
+
+#[test]
+fn only_the_admin_socket_chooses_the_cluster_of_a_host_and_opens_it() {
+    let cluster = Cluster::prepare(Options { nodes: 1, closed: true, ..Options::default() });
+    let node = &cluster.nodes[0];
+    node.start();
+    node.wait_joinable();
+    for line in ["POST /v1/cluster/init", "POST /v1/cluster/join"] {
+        let refused = send_without_sudo(node, line, "");
+        assert!(refused.status == 403 && refused.text().contains("admin.sock"), "{line}: {refused}");
+    }
+    konsulctl::run_ok(node, "cluster init --open");
+    assert!(send_without_sudo(node, "PUT /v1/kv/a", "1").is_true());
+    assert_eq!(json(node, "acl status")["open_confirmed"], true);
+}
+
+#[test]
+fn a_new_cluster_has_no_token_until_an_administrator_asks_for_one() {
+    let cluster = closed_cluster();
+    let node = &cluster.nodes[0];
+    assert_eq!(json(node, "acl token list").as_array().unwrap().len(), 1, "the anonymous token");
+    let secret = json(node, "ui")["token"].as_str().unwrap().to_owned();
+    let token: Value = send_as(node, &secret, "GET /v1/acl/token/self", "").json();
+    assert!(token["ExpirationTime"].is_string() && token["Policies"][0]["Name"] == "global-management", "{token}");
+}
+
+#[test]
+fn a_cluster_that_is_not_enforced_is_reported_until_an_operator_decides() {
+    let cluster = closed_cluster();
+    let node = &cluster.nodes[0];
+    let is_reported =
+        || node.admin_request("GET", "/v1/cluster/problems", b"").unwrap().text().contains("cluster_open");
+    for (line, expected) in [("acl enable --watch", true), ("acl enable", false), ("acl disable", false)] {
+        konsulctl::run_ok(node, line);
+        assert_eq!(is_reported(), expected, "{line}");
+    }
+}
+
+#[test]
+fn watch_mode_names_the_address_of_its_first_client() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.admin_request("PUT", "/v1/acl/mode", br#"{"mode":"watch"}"#).unwrap();
+    assert_eq!(read_status(node, "", "other/r1"), 404);
+    let refusals = konsulctl::run_ok(node, "acl refusals");
+    assert!(refusals.contains("no token at 127."), "{refusals}");
+}
+
+#[test]
+fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
+    let first = closed_cluster();
+    let lost = &first.nodes[0];
+    let destination = first.dir.join("backups").display().to_string();
+    let secret_file = first.dir.join("secret");
+    fs::write(&secret_file, "5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d").unwrap();
+    let automation = format!("acl token create --keys web/ --secret-file {}", secret_file.display());
+    let repeated = konsulctl::run_ok(lost, &automation);
+    let kept = konsulctl::run_ok(lost, "acl token create --keys web/");
+    let revoked = json(lost, "acl token create --keys web/");
+    konsulctl::run_ok(lost, "kv put web/color blue");
+    konsulctl::run_ok(lost, &format!("snapshot save --to {destination}"));
+    konsulctl::run_ok(lost, "kv put web/size xl");
+    let index = lost.status().unwrap().node.applied_index;
+    konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
+    konsulctl::run_ok(lost, &format!("acl token delete {}", revoked["AccessorID"].as_str().unwrap()));
+    konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
+    lost.kill9();
+
+    let second = closed_cluster();
+    let new = &second.nodes[0];
+    konsulctl::run_ok(new, &automation);
+    let own = konsulctl::run_ok(new, "acl token create --keys web/");
+    konsulctl::run_ok(new, &format!("snapshot restore {destination} --at-index {index} --allow-cluster-change --yes"));
+    for token in [&repeated, &kept, &own] {
+        assert_eq!(read_status(new, token, "web/size"), 200);
+    }
+    for token in ["", revoked["SecretID"].as_str().unwrap()] {
+        assert_eq!(read_status(new, token, "web/size"), 403);
+    }
+    assert_eq!(send_as(new, "", "GET /v1/catalog/nodes", "").status, 200);
+}
