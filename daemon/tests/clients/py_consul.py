@@ -16,6 +16,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 MESH = "there is no service mesh, and nothing that configures one"
 NEWER = "Consul has had it since a version after 1.8.7, whose contract Konsul keeps"
 LOWER_CASE = "ids of tokens are written in lower case"
+ADMINISTRATION = "the test has no token, and an open cluster is administered only through its admin socket"
 # Tests of features that Konsul does not have, with the reasons.
 NOT_HERE = {
     "api/test_acl.py::TestConsulAcl::test_acl_auth_method_crud": NEWER,
@@ -32,6 +33,9 @@ NOT_HERE = {
     "api/test_connect.py": MESH,
     "api/test_agent.py::TestAgent::test_agent_leave": "the only voter of a cluster cannot leave it",
     "api/test_agent.py::TestAgent::test_agent_monitor_rejects_invalid_loglevel": "the journal has the log",
+    "api/test_agent.py::TestAgent::test_agent_reload": ADMINISTRATION,
+    "api/test_agent.py::TestAgent::test_agent_token_permission_denied": ADMINISTRATION,
+    "api/test_operator.py::TestOperator::test_autopilot_configuration": ADMINISTRATION,
     "api/test_agent.py::TestAgent::test_agent_self": NEWER,
     "api/test_agent.py::TestAgent::test_agent_service_connect": MESH,
     "api/test_agent.py::TestAgent::test_agent_service_register_kind_proxy_locality": MESH,
