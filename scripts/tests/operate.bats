@@ -5,13 +5,16 @@
 load helper
 
 setup_file() {
-  start_cluster 27100
+  start_cluster 27100 --closed
+  # An upgrade asks each server at its HTTP address.
+  KONSUL_HTTP_TOKEN=$(ctl acl token create --management)
+  export KONSUL_HTTP_TOKEN
   mkdir "$BATS_FILE_TMPDIR/kept"
 }
 
 setup() {
   export KONSULCTL=$STAGING_DIR/bin/konsulctl XDG_STATE_HOME=$BATS_TEST_TMPDIR
-  KONSUL_HTTP_ADDR=$(admin_sockets)
+  KONSUL_HTTP_ADDR=$(servers)
   export KONSUL_HTTP_ADDR PATH=$STAGING_DIR/bin:$PATH
   kept=$BATS_FILE_TMPDIR/kept
 }
@@ -59,7 +62,7 @@ says() { # exit code, text
 }
 
 as_nobody() { # script, options
-  run setpriv --reuid=65534 --regid=65534 --clear-groups env KONSUL_HTTP_ADDR="$(servers)" "$root/scripts/$1" "${@:2}"
+  run setpriv --reuid=65534 --regid=65534 --clear-groups env "$root/scripts/$1" "${@:2}"
   echo "$output"
 }
 
