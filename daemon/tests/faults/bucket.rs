@@ -31,7 +31,7 @@ struct Bucket {
 
 impl Bucket {
     fn start() -> Bucket {
-        let (cluster, moto) = (Cluster::start(3), Moto::<S3>::start(include_str!("../support/s3.py")));
+        let (cluster, moto) = (Cluster::start_static(3), Moto::<S3>::start(include_str!("../support/s3.py")));
         let S3 { access_key_id, secret_access_key, .. } = &moto.startup_info;
         let keys =
             format!("[default]\naws_access_key_id = {access_key_id}\naws_secret_access_key = {secret_access_key}\n");

@@ -161,6 +161,7 @@ fn the_password_in_a_url_is_never_shown_and_survives_round_trips() {
         send_as(node, "", "PUT /v1/catalog/register", &host.to_string()).status
     };
     assert_eq!((register(&check), run_with_password("diff", "s3cret2")), (200, 0));
+    check["ModifyIndex"] = 0.into();
     let txn = json!([{ "Check": { "Verb": "set", "Check": check } }]);
     assert_eq!(send_as(node, "", "PUT /v1/txn", &txn.to_string()).status, 200);
     assert_eq!(run_with_password("diff", "s3cret2"), 0);

@@ -274,7 +274,7 @@ fn a_cluster_reconnects_after_all_addresses_changed() {
 
 #[test]
 fn a_node_removed_while_offline_learns_of_its_removal_when_it_returns() {
-    let cluster = Cluster::with(Options { nodes: 5, ..Options::default() });
+    let cluster = Cluster::start_static(5);
     let away = &cluster.nodes[cluster.followers()[0]];
     let id = away.status().unwrap().node.id;
     away.kill9();
