@@ -23,7 +23,6 @@ fn every_command_refuses_a_prefix_without_a_final_slash_before_it_sends_a_reques
         ("kv export app", ""),
         ("kv import --prefix app", ""),
         ("kv import --strip-prefix app", ""),
-        ("watch prefix app -- true", ""),
         ("watch prefix app --directory files", ""),
         ("apply --init app config", ""),
         ("snapshot diff backups app --at-index 1", ""),
@@ -36,4 +35,13 @@ fn every_command_refuses_a_prefix_without_a_final_slash_before_it_sends_a_reques
         assert_code(&output, 2);
         assert_eq!(server.with(|s| s.requests.clone()), [""; 0], "{line}");
     }
+}
+
+#[test]
+fn a_watch_that_writes_no_files_runs_without_the_slash_and_warns() {
+    let server = Server::start();
+    let dir = tempdir().expect("directory");
+    let output = run_with(&server, dir.path(), &["watch", "prefix", "app", "--once", "--", "true"], b"");
+    assert_code(&output, 0);
+    assert!(stderr(&output).contains("write 'app/' to leave them out"), "{}", stderr(&output));
 }

@@ -72,7 +72,7 @@ enum WatchTarget {
     },
     /// All keys that start with a prefix
     Prefix {
-        /// The prefix, which ends with a slash
+        /// The prefix; with --directory, it has to end with a slash
         #[arg(value_name = "PREFIX")]
         prefix: String,
         #[command(flatten)]
@@ -203,7 +203,14 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
     let (path, encode, handler_args) = watch.target.query_and_handler();
     let updater = match &watch.target {
         WatchTarget::Prefix { prefix, files, .. } => {
-            check_prefix(prefix)?;
+            match check_prefix(prefix) {
+                Ok(()) => {}
+                Err(error) if files.directory.is_some() => return Err(error),
+                // Such a watch only reads. The files of existing watches have such prefixes, and `migrate` copies them from Consul.
+                Err(_) => context.output.warn(&format!(
+                    "'{prefix}' also matches keys such as '{prefix}-old/a'; write '{prefix}/' to leave them out"
+                )),
+            }
             Box::pin(FileUpdater::open(prefix, files, context)).await?
         }
         _ => None,
