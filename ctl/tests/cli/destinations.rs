@@ -178,6 +178,9 @@ fn kv_put_without_a_value_is_refused_at_a_terminal_and_prints_a_note_in_a_script
     assert_code(&output, 0);
     assert_eq!((stdout(&output).as_str(), value("marker")), ("written: marker\n", Some(Vec::new())));
     assert!(stderr(&output).contains("marker gets an empty value"), "{}", stderr(&output));
+    assert_code(&run_with(&server, dir.path(), &["kv", "put", "password", "old"], b""), 0);
+    assert_code(&run_with(&server, dir.path(), &["kv", "put", "password"], b"new\n"), 2);
+    assert_eq!(value("password"), Some(b"old".to_vec()));
 }
 
 #[test]

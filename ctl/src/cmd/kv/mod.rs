@@ -123,7 +123,7 @@ pub(crate) struct PutArgs {
     /// The key
     #[arg(value_parser = Key::parser())]
     key: Key,
-    /// The value, @FILE to read it from a file, or - to read stdin [default: empty, in scripts only]
+    /// The value, @FILE to read it from a file, or - to read stdin [default: empty, unless the key has a value]
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
     /// A number that is stored with the value [default: 0]
@@ -265,17 +265,14 @@ async fn send_write(key: &Key, given: &str, path: Path, context: &Context) -> an
     Ok(undoable::send(MutationKind::Write, key, Some(&action), request, path, context).await?.is_applied)
 }
 
-/// Returns the empty value, or an error if a user at a terminal probably forgot the value. In a script, a note reports the empty value:
-/// stdin is not read, because it may belong to another command.
+/// Returns the empty value, or an error if that would replace a value. Stdin is not read, because it may belong to another command.
 async fn value_when_omitted(put: &PutArgs, context: &Context) -> anyhow::Result<&'static str> {
     let key = &put.key;
-    if !io::stdin().is_terminal() {
-        context
-            .output
-            .note(&format!("{key} gets an empty value, because none is given; to read the value from stdin, use -"));
-        return Ok("");
-    }
     if fetch_entry(context, Path::kv(key)).await?.is_none_or(|old| old.value.is_empty()) {
+        if !io::stdin().is_terminal() {
+            let note = format!("{key} gets an empty value, because none is given; to read the value from stdin, use -");
+            context.output.note(&note);
+        }
         return Ok("");
     }
     let text = format!(
