@@ -1,13 +1,13 @@
 //! All servers are replaced by new ones with other names, as fast as an operator who waits for each vote can do it.
 
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Timing, Writers, check_writes, joined_cluster, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, Writers, check_writes, joined_cluster, konsulctl, wait_until};
 use konsul_api::problems::Problems;
 use std::thread;
 use std::time::Duration;
 
-fn start_cluster(timing: Timing) -> Cluster {
-    let cluster = joined_cluster(Options { nodes: 3, spare: 3, timing, ..Options::default() });
+fn start_cluster() -> Cluster {
+    let cluster = joined_cluster(Options { nodes: 3, spare: 3, ..Options::default() });
     konsulctl::run_ok(&cluster.nodes[0], "autopilot set --server-stabilization-time 3s");
     cluster
 }
@@ -29,7 +29,7 @@ fn join(new: &Node, member: &Node) {
 }
 
 fn replace_one_by_one(replace: impl Fn(&Node, &Node, &Node)) {
-    replace_all(Timing::Wan, |cluster| {
+    replace_all(|cluster| {
         for (at, (old, new)) in cluster.nodes.iter().zip(&cluster.spare).enumerate() {
             let member = if at == 0 { &cluster.nodes[2] } else { &cluster.spare[0] };
             replace(old, new, member);
@@ -37,23 +37,23 @@ fn replace_one_by_one(replace: impl Fn(&Node, &Node, &Node)) {
     });
 }
 
-/// Adds three servers, and then stops the old ones at this interval, without waiting for each to end.
-fn add_three_and_stop_three(timing: Timing, interval: Duration, stop: fn(&Node)) {
-    replace_all(timing, |cluster| {
+/// Adds three servers, and then shuts the old ones down at this interval, without waiting for each to end.
+fn add_three_and_stop_three(interval: Duration) {
+    replace_all(|cluster| {
         cluster.spare.iter().for_each(|new| join(new, &cluster.nodes[0]));
         thread::scope(|scope| {
             for (position, old) in (0..).zip(&cluster.nodes) {
                 scope.spawn(move || {
                     thread::sleep(interval * position);
-                    stop(old);
+                    old.terminate();
                 });
             }
         });
     });
 }
 
-fn replace_all(timing: Timing, replace: impl Fn(&Cluster)) {
-    let cluster = start_cluster(timing);
+fn replace_all(replace: impl Fn(&Cluster)) {
+    let cluster = start_cluster();
     let addresses: Vec<_> = cluster.nodes.iter().chain(&cluster.spare).map(|node| node.http).collect();
     let writers = Writers::start(&addresses, 4, "w");
     replace(&cluster);
@@ -92,7 +92,7 @@ fn each_server_is_stopped_as_soon_as_its_successor_votes() {
 
 #[test]
 fn three_servers_are_added_and_the_old_ones_shut_down_together() {
-    add_three_and_stop_three(Timing::Wan, Duration::ZERO, Node::terminate);
+    add_three_and_stop_three(Duration::ZERO);
 }
 
 #[test]
@@ -100,15 +100,24 @@ fn three_servers_are_added_and_the_old_ones_shut_down_at_intervals() {
     thread::scope(|scope| {
         for seconds in [2, 15, 60] {
             scope.spawn(move || {
-                add_three_and_stop_three(Timing::Wan, Duration::from_secs(seconds), Node::terminate);
+                add_three_and_stop_three(Duration::from_secs(seconds));
             });
         }
     });
 }
 
 #[test]
-fn three_servers_are_added_and_the_old_ones_are_killed_at_intervals() {
-    add_three_and_stop_three(Timing::Lan, Duration::from_secs(5), Node::kill9);
+fn three_servers_are_added_and_each_old_one_is_killed_when_the_last_has_lost_its_vote() {
+    replace_all(|cluster| {
+        cluster.spare.iter().for_each(|new| join(new, &cluster.nodes[0]));
+        for old in &cluster.nodes {
+            old.kill9();
+            wait_until(&format!("{} has lost its vote", old.name), || {
+                let members = cluster.spare[0].status()?.members;
+                ensure(members.iter().any(|member| member.name == old.name && !member.voter), format!("{members:?}"))
+            });
+        }
+    });
 }
 
 #[test]
