@@ -66,17 +66,6 @@ pub struct ExpandedToken {
     pub token: Token,
 }
 
-/// The first token. Its secret appears under two names.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BootstrapResponse {
-    /// The secret.
-    #[serde(rename = "ID")]
-    pub id: String,
-    /// The token.
-    #[serde(flatten)]
-    pub token: Token,
-}
-
 /// A reference to a policy or a role, by id and name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -8,7 +8,7 @@ use crate::cluster::forming::bootstrap_token::{self, Founding};
 use crate::cluster::origin::{Origin, OriginError};
 use crate::raft::Consensus;
 use crate::telemetry::chain;
-use konsul_state::VERSION_MAX;
+use konsul_state::{AdmitMember, VERSION_MAX};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -70,6 +70,8 @@ impl Formation {
         } else {
             access::close(consensus, version).await?;
         }
-        Ok(membership.admit_founder().await?)
+        let founder = consensus.identity();
+        consensus.propose(&AdmitMember { requested_id: founder.node_id, name: &founder.name }).await?;
+        Ok(())
     }
 }

@@ -223,7 +223,9 @@ impl Node {
         })
         .await;
         node.consensus.membership().write_cluster_id(konsul_state::VERSION_MAX).await.unwrap();
-        node.consensus.membership().admit_founder().await.unwrap();
+        let founder = node.consensus.identity();
+        let admission = konsul_state::AdmitMember { requested_id: founder.node_id, name: &founder.name };
+        node.consensus.propose(&admission).await.unwrap();
         let ca = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
         let before = node.consensus.membership().autopilot_config().unwrap();

@@ -6,7 +6,6 @@ use super::Membership;
 use super::leader_changes::{CHANGE_TIMEOUT, ChangeError, change_error};
 use super::learners::RecordWriteError;
 use crate::raft_types::{NodeInfo, TypeConfig};
-use crate::storage::Identity;
 use crate::telemetry::events;
 use konsul_api::time::millis;
 use konsul_state::{AdmitMember, FormCluster, Index, JoinRole};
@@ -43,13 +42,7 @@ impl Membership {
         Ok(self.proposer.propose(&FormCluster { cluster_id, version }).await?.index)
     }
 
-    /// Marks the id of this node as used, which completes the forming of the cluster.
-    pub async fn admit_founder(&self) -> Result<(), ProposeError> {
-        let Identity { node_id, name, .. } = &self.replica.identity;
-        self.proposer.propose(&AdmitMember { requested_id: *node_id, name }).await.map(drop)
-    }
-
-    /// Whether the state has the entry of [`Membership::admit_founder`].
+    /// Whether the founder has admitted itself, which completes the forming of the cluster.
     pub fn is_cluster_formed(&self) -> bool {
         self.replica.state().view().and_then(|view| Ok(!view.members()?.is_empty())).unwrap_or(false)
     }
