@@ -5,7 +5,7 @@ use crate::faults::pause::{NONE, Shared, StopsClients, client};
 use crate::support::members::{call, member, wait_audited, wait_members};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
+use crate::support::{Cluster, Node, Reply, Writers, check_writes, wait_until};
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
 use konsul_api::cluster::{ClusterStatus, ErrorResponse, MembershipResponse};
