@@ -406,11 +406,10 @@ impl RunningNode {
     /// Stops the parts of the node in order.
     pub async fn drain(mut self, end: ExitReason) {
         self.supervisor.report_stopping();
-        if end == ExitReason::Requested && self.resignations.is_surplus_voter() {
+        if end == ExitReason::Requested && self.resignations.may_be_surplus() {
             supervise::report_shutdown_step(&self.supervisor, "giving up its vote");
             self.resignations.give_up_vote().await;
-            let resignations = self.resignations.clone();
-            let announcing = async move { resignations.announce().await };
+            let announcing = self.resignations.clone().keep_announcing();
             self.tasks.spawn(self.stop_peers.clone().run_until_cancelled_owned(announcing));
         }
         supervise::report_shutdown_step(&self.supervisor, "transferring leadership");

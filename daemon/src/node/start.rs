@@ -394,7 +394,7 @@ impl Node {
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
         let liveness = AgentLiveness::new(clock);
-        let resignations = Resignations::new(consensus.clone(), clock, config.cluster.peers.len());
+        let resignations = Resignations::new(consensus.clone(), clock);
         Ok(StartingMember {
             config,
             clock,

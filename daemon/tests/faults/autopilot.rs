@@ -115,7 +115,7 @@ fn a_dead_voter_of_three_is_removed_only_if_min_quorum_is_two() {
 
 #[test]
 fn a_surplus_voter_gives_up_its_vote_before_it_stops_and_gets_it_back_sooner_than_a_new_server() {
-    let cluster = stable_cluster(5, 0);
+    let cluster = stable_cluster(4, 0);
     let stopped = &cluster.nodes[cluster.leader()];
     let other = &cluster.nodes[cluster.followers()[0]];
     configure(stopped, r#"{"ServerStabilizationTime":"1h"}"#);
@@ -126,6 +126,15 @@ fn a_surplus_voter_gives_up_its_vote_before_it_stops_and_gets_it_back_sooner_tha
     stopped.start();
     cluster.wait_healthy();
     assert_eq!(votes(raft(other)), before);
+}
+
+#[test]
+fn any_three_of_five_servers_form_a_quorum_after_all_were_shut_down_together() {
+    let cluster = stable_cluster(5, 0);
+    std::thread::scope(|scope| cluster.nodes.iter().for_each(|node| drop(scope.spawn(|| node.terminate()))));
+    let started: Vec<&Node> = cluster.nodes[..3].iter().collect();
+    started.iter().for_each(|node| node.start());
+    cluster.leader_among(&started);
 }
 
 #[test]

@@ -12,8 +12,7 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-/// Returns as soon as the new server is ready, and says that it votes.
-fn join(new: &Node, member: &Node) {
+fn join_as_learner(new: &Node, member: &Node) {
     new.start();
     new.wait_joinable();
     let token = wait_until("a token", || {
@@ -21,6 +20,12 @@ fn join(new: &Node, member: &Node) {
         ensure(output.status.success(), format!("{output:?}")).map(|()| String::from_utf8(output.stdout).unwrap())
     });
     konsulctl::run_ok(new, &format!("cluster join {}", token.trim()));
+    wait_until(&format!("{} is ready", new.name), || ensure(new.ready()?.0 == 200, "it is not"));
+}
+
+/// Returns as soon as the new server is ready, and says that it votes.
+fn join(new: &Node, member: &Node) {
+    join_as_learner(new, member);
     wait_until(&format!("{} votes", new.name), || {
         let status = new.status()?;
         let votes = status.members.iter().any(|member| member.name == new.name && member.voter);
@@ -117,6 +122,15 @@ fn three_servers_are_added_and_each_old_one_is_killed_when_the_last_has_lost_its
                 ensure(members.iter().any(|member| member.name == old.name && !member.voter), format!("{members:?}"))
             });
         }
+    });
+}
+
+#[test]
+fn the_old_servers_shut_down_together_before_the_new_ones_vote() {
+    replace_all(|cluster| {
+        konsulctl::run_ok(&cluster.nodes[0], "autopilot set --server-stabilization-time 1h");
+        cluster.spare.iter().for_each(|new| join_as_learner(new, &cluster.nodes[0]));
+        thread::scope(|scope| cluster.nodes.iter().for_each(|old| drop(scope.spawn(|| old.terminate()))));
     });
 }
 

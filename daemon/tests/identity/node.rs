@@ -320,7 +320,7 @@ impl Node {
             ca: Some(ca.clone()),
             address_resolver: CatalogAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agent_liveness: AgentLiveness::new(clock),
-            resignations: leader::Resignations::new(consensus.clone(), clock, 0),
+            resignations: leader::Resignations::new(consensus.clone(), clock),
         };
         tasks.spawn(leader::run(duties, stop.clone()));
         Node { consensus, authority: ca, metrics, rpc, dir, pool, tasks, stop }

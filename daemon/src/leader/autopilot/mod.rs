@@ -68,8 +68,10 @@ impl Autopilot {
         let plan = plan::plan(&policy, &inputs, now.as_millis());
         self.publish_report(&seen, &plan, &replaced);
         self.log_plan(&plan);
-        if let Some(step) = &plan.step {
-            apply::apply(&self.deps, &seen, step).await;
+        match &plan.step {
+            Some(step) => apply::apply(&self.deps, &seen, step).await,
+            None if inputs.settled => self.deps.resignations.let_stop(&stopping),
+            None => {}
         }
         self.last_plan = plan;
         Ok(())

@@ -156,7 +156,7 @@ const REPLACED_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
 pub(super) const DEMOTION_DELAY: Duration = Duration::from_secs(1);
 
 /// With fewer voters, no voter may fail.
-const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
+pub(super) const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
 
 impl Inputs {
     fn voters(&self) -> impl Iterator<Item = &Server> {
@@ -287,13 +287,15 @@ impl<'i> Planner<'i> {
         Some(Step::Promote { id: learner.id, replaces, demotes })
     }
 
-    /// Returns how long a learner must have been healthy before it becomes a voter. Waiting is the greater risk while the cluster lacks its
-    /// vote, so a server that returns only waits for as long as its demotion took.
+    /// Returns how long a learner must have been healthy before it becomes a voter. Waiting is the greater risk while the cluster lacks a
+    /// vote, or is about to lose one. A server that returns waits for as long as its demotion took, so that it does not flap.
     fn stabilization_time(&self, learner: &'i Server) -> Duration {
-        let incomplete = self.inputs.voters().count() < self.inputs.configured_voters.max(FAULT_TOLERANT_VOTERS_MIN);
-        if learner.missed {
+        let inputs = self.inputs;
+        let staying = inputs.voters().filter(|voter| !voter.stopping && !self.is_silent_for(voter, DEMOTION_DELAY));
+        let intended = inputs.voters().count().max(inputs.configured_voters).max(FAULT_TOLERANT_VOTERS_MIN);
+        if learner.missed || learner.replaced {
             DEMOTION_DELAY.min(self.policy.server_stabilization)
-        } else if incomplete || self.inputs.voters_with_same_name(learner).next().is_some() {
+        } else if staying.count() < intended || inputs.voters_with_same_name(learner).next().is_some() {
             Duration::ZERO
         } else {
             self.policy.server_stabilization
@@ -359,11 +361,14 @@ impl<'i> Planner<'i> {
         None
     }
 
-    /// Takes the vote of a voter that shuts down. A leader that shuts down does so for all others first, and then hands over.
+    /// Takes the vote of a voter that shuts down, if the number of voters is even: the cluster then tolerates as many failures without it.
+    /// An odd number stays, so that any majority can start again after all have stopped. A leader that shuts down comes last, and hands over.
     fn demote_stopping_voter(&mut self) -> Option<Step> {
         let inputs = self.inputs;
         let voters = inputs.voters().count();
-        if !self.policy.cleanup_dead_servers || voters <= voters_min(self.policy, inputs.configured_voters, voters) {
+        let has_surplus =
+            voters.is_multiple_of(2) && voters > voters_min(self.policy, inputs.configured_voters, voters);
+        if !self.policy.cleanup_dead_servers || !has_surplus {
             return None;
         }
         let stopping = inputs.voters().filter(|voter| voter.stopping).min_by_key(|voter| (voter.leader, voter.id))?;
