@@ -191,7 +191,11 @@ impl Election {
 
     /// Records the advertised address of a node that has proved the token.
     pub(super) fn learn_address(&mut self, address: &str) {
-        if address == self.own_address || self.learned_addresses.iter().any(|known| known == address) {
+        // A node answers before it knows its own address.
+        if address.is_empty()
+            || address == self.own_address
+            || self.learned_addresses.iter().any(|known| known == address)
+        {
             return;
         }
         self.learned_addresses.push_back(address.to_owned());

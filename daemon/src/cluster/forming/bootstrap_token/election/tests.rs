@@ -44,6 +44,13 @@ fn a_candidate_needs_all_nodes_of_the_token_whatever_the_last_one_answers() {
 }
 
 #[test]
+fn no_address_is_learned_from_a_node_that_has_none_yet() {
+    let mut election = election(3, Vec::new());
+    election.learn_address("");
+    assert_eq!(election.learned_addresses(), [""; 0]);
+}
+
+#[test]
 fn a_node_that_may_not_form_a_cluster_only_votes() {
     let mut election = election(2, vec![("a:1", partner("a:1", Stance::Undecided))]);
     election.me.may_found = false;
