@@ -38,12 +38,16 @@ pub fn is_catalog_object(name: &str) -> bool {
     name.starts_with(SERVICE_PREFIX) || name.starts_with(QUERY_PREFIX)
 }
 
-/// Returns the services of the archive of which the cluster has no instance, and the prepared queries that it lacks.
+/// Returns the services of the archive of which the cluster has fewer instances, and the prepared queries that it lacks.
 pub fn deleted_catalog_objects(archive: &View, here: &View) -> Result<Vec<AclDifference>, StateError> {
     let mut deleted = Vec::new();
     for name in client_service_names(archive)? {
-        if here.instance_count(&name)? == 0 {
-            deleted.push(missing(format!("{SERVICE_PREFIX}{name}"), String::new()));
+        let archived = archive.instance_count(&name)?;
+        let lacking = archived.saturating_sub(here.instance_count(&name)?);
+        if lacking > 0 {
+            let description =
+                if lacking == archived { String::new() } else { format!("{lacking} of {archived} instances") };
+            deleted.push(missing(format!("{SERVICE_PREFIX}{name}"), description));
         }
     }
     for query in archive.prepared_queries()? {

@@ -60,6 +60,7 @@ fn a_restore_into_its_own_cluster_brings_back_only_the_named_services_and_querie
     for object in ["service:db", "service:web", "query:near-db"] {
         assert!(summary.contains(&format!("{object} (deleted)")), "{summary}");
     }
+    assert!(summary.contains("service:worker (deleted) 1 of 2 instances"), "{summary}");
     let only = format!("{line} --only service:DB --only service:web --only query:near-db");
     assert!(konsulctl::run_ok(node, &format!("{only} --dry-run")).contains("service:db (deleted) db on outside"));
     for absent in ["service:absent", "service:consul", "query:absent"] {
