@@ -71,7 +71,9 @@ impl Resignations {
     /// Returns whether this server belongs to a working cluster that might do without its vote.
     pub fn may_be_surplus(&self) -> bool {
         let status = self.consensus.status();
-        status.contact.is_leader_known && status.members.len() > FAULT_TOLERANT_VOTERS_MIN
+        let count = status.members.len();
+        let may_change = count.is_multiple_of(2) || status.members.iter().any(|member| !member.is_voter);
+        status.contact.is_leader_known && count > FAULT_TOLERANT_VOTERS_MIN && may_change
     }
 
     /// Announces the shutdown until the leader lets this server stop, or no leader answers any more. The server keeps serving meanwhile.
