@@ -360,9 +360,7 @@ impl DepartureWatcher {
             server_search.run(join_requests).await;
             departure_by_join.send_replace(Some(RunningAgent::on_joined_other_cluster));
         }));
-        tasks.spawn(
-            stop.clone().run_until_cancelled_owned(last_registrations.clone().remove_when_outdated(catalog.clone())),
-        );
+        tasks.spawn(last_registrations.clone().keep_current(catalog.clone(), stop.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             Box::pin(last_registrations.register_in_new_cluster(&upstream)).await;
             let is_clone = catalog.sync_until_refused(identity, &data_dir, &datacenter, has_rebooted).await;

@@ -1,4 +1,4 @@
-//! The services and checks that an agent ran when it stopped. It registers them if its next start is in another cluster.
+//! The services and checks that an agent runs. It registers them if its next start is in another cluster.
 //!
 //! A cluster that was restored from a backup has the registrations of that time. Applications register themselves only when they start, so
 //! the host is the only one that knows what has changed since. In the same cluster the catalog decides, and the file is not used.
@@ -25,10 +25,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 /// The file has the id of the cluster, followed by the encoded rows of the host.
 const FILE_NAME: &str = "last-registrations";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Limits the flushes of a host whose checks change all the time.
+const STORE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The checks with which a process describes itself. The next one writes its own.
 const PROCESS_CHECK_IDS: [&str; 3] = [LOCAL_FAULTS_CHECK_ID, SHUTDOWN_CHECK_ID, DEFINITION_ERRORS_CHECK_ID];
 
@@ -75,7 +78,12 @@ impl LastRegistrations {
 
     /// Stores the rows that this process has. If no server has sent any, the file of the previous process stays.
     pub(super) fn store(&self, catalog: &RemoteCatalog) {
-        let Some(Ok(rows)) = unconstrained(catalog.host(&self.host)).now_or_never() else { return };
+        if let Some(Ok(rows)) = unconstrained(catalog.host(&self.host)).now_or_never() {
+            self.write(&rows);
+        }
+    }
+
+    fn write(&self, rows: &HostRows) {
         if let Err(error) = durable::write(&self.path, &[self.cluster_id.as_slice(), &rows.encode()].concat()) {
             tracing::warn!(
                 error = chain(&error),
@@ -84,10 +92,21 @@ impl LastRegistrations {
         }
     }
 
-    /// Deletes the file as soon as a server has sent the rows, so that it is not used after a crash.
-    pub(super) async fn remove_when_outdated(self, catalog: Arc<RemoteCatalog>) {
-        catalog.wait_for_rows().await;
-        self.remove();
+    /// Stores the rows after each change, so that the file survives a crash, until `stop`. A write is never left running after that.
+    pub(super) async fn keep_current(self, catalog: Arc<RemoteCatalog>, stop: CancellationToken) {
+        let mut changes = catalog.watch_host(&self.host);
+        stop.run_until_cancelled(catalog.wait_for_rows()).await;
+        while !stop.is_cancelled() {
+            let file = self.clone();
+            let catalog = Arc::clone(&catalog);
+            // A panic ends the process.
+            drop(tokio::task::spawn_blocking(move || file.store(&catalog)).await);
+            let next_change = async {
+                sleep(STORE_INTERVAL_MIN).await;
+                changes.next().await;
+            };
+            stop.run_until_cancelled(next_change).await;
+        }
     }
 
     /// Deletes the file.

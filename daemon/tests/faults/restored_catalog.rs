@@ -104,9 +104,13 @@ fn an_agent_that_joins_a_restored_cluster_registers_what_it_was_running() {
         register(agent, &worker("paused"));
         send_ok(agent, "PUT /v1/agent/service/maintenance/paused?enable=true", "");
     }
+    wait_until("the last change is on the agent's disk", || {
+        let stored = std::fs::read(restarted.data_dir.join("last-registrations")).map_err(|error| error.to_string())?;
+        ensure(String::from_utf8_lossy(&stored).contains("_service_maintenance:paused"), "it is not")
+    });
     server.kill9();
-    for _ in 0..2 {
-        restarted.terminate();
+    for stop in [Node::kill9, Node::terminate] {
+        stop(restarted);
         restarted.start();
         wait_until("it answers", || restarted.ready());
     }
@@ -130,7 +134,6 @@ fn an_agent_that_joins_a_restored_cluster_registers_what_it_was_running() {
     for agent in [running, restarted] {
         wait_ready(agent);
         wait_status(server, agent, "paused-alive", "passing");
-        assert!(!agent.data_dir.join("last-registrations").exists());
     }
     assert!(!server.get("/v1/health/state/any").unwrap().text().contains("kept-alive"));
 
