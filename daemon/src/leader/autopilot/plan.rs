@@ -264,7 +264,8 @@ impl<'i> Planner<'i> {
         let candidates: Vec<&Server> = inputs.learners().filter(|learner| self.may_vote(learner)).collect();
         for learner in candidates {
             let needed = self.stabilization_time(learner);
-            let stable = self.age(learner.stable_since);
+            // A server that has just stopped still counts as healthy for a moment, so only the time until its last response counts.
+            let stable = Duration::from_millis(learner.heard_at.saturating_sub(learner.stable_since));
             if let Some(alive) = inputs.voters_with_same_name(learner).find(|voter| voter.healthy) {
                 self.add_note(format!("{learner} has the same name as {alive}, which is running: rename one of them"));
             } else if !learner.healthy {
