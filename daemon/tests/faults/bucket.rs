@@ -44,7 +44,7 @@ impl Bucket {
         let mut command = Command::new(konsulctl());
         command.current_dir(&self.cluster.dir).args(line.split(' ')).arg("--json");
         command
-            .env("KONSUL_HTTP_ADDR", format!("http://{}", node.http))
+            .env("KONSUL_HTTP_ADDR", crate::support::konsulctl::admin_socket(node))
             .env("AWS_ENDPOINT_URL", &self.moto.startup_info.endpoint);
         command.env("AWS_SHARED_CREDENTIALS_FILE", "keys").env_remove("AWS_ACCESS_KEY_ID").output().unwrap()
     }

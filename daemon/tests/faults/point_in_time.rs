@@ -29,7 +29,7 @@ impl LogArchiver {
 
     fn with(node: &Node, to: &Path, options: &[&str]) -> LogArchiver {
         let mut command = Command::new(program());
-        command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+        command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node));
         command.args(["snapshot", "follow", "--scheduled", "--every", "1s", "--to"]).arg(to).args(options);
         LogArchiver(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
@@ -342,7 +342,7 @@ fn a_command_that_is_killed_after_the_replay_leaves_no_copy_of_the_log() {
     assert!(node.client().put("secret", "", b"x").unwrap().is_true());
     konsulctl::run_ok(node, &format!("snapshot follow --to {destination} --once"));
     let mut command = Command::new(program());
-    command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).env("TMPDIR", scratch.path());
+    command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node)).env("TMPDIR", scratch.path());
     let mut child = command
         .args(["snapshot", "restore", &destination, "--yes", "--no-backup"])
         .stderr(Stdio::piped())

@@ -41,7 +41,7 @@ impl<'n> Recover<'n> {
     fn start(node: &'n Node, line: &str) -> Recover<'n> {
         let waits = |step| format!(": >{0:?}; while [ -e {0:?} ]; do sleep 0.05; done", step_file(node, step));
         let mut command = Command::new(program());
-        command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).arg("recover").args(line.split(' '));
+        command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(node)).arg("recover").args(line.split(' '));
         command.arg("--config").arg(&node.config).args(["--stop", &waits(Step::Stop), "--start", &waits(Step::Start)]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         Recover { node, child }

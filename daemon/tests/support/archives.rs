@@ -86,7 +86,7 @@ pub(crate) fn assert_registered(node: &Node) {
 /// Runs `konsulctl` in the directory of the cluster, and returns its JSON output.
 pub(crate) fn ctl<T: serde::de::DeserializeOwned>(cluster: &Cluster, line: &str) -> T {
     let mut command = Command::new(konsulctl());
-    command.env("KONSUL_HTTP_ADDR", format!("http://{}", cluster.nodes[0].http)).current_dir(&cluster.dir);
+    command.env("KONSUL_HTTP_ADDR", super::konsulctl::admin_socket(&cluster.nodes[0])).current_dir(&cluster.dir);
     let output = command.args(line.split(' ')).arg("--json").output().unwrap();
     assert!(output.status.success(), "konsulctl {line}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()

@@ -86,7 +86,7 @@ fn the_archived_log_is_complete_after_an_outage_of_the_object_store() {
     let mut follow = Command::new(konsulctl());
     follow.current_dir(&bucket.cluster.dir).args(["snapshot", "follow", "--every", "1s", "--to", BUCKET_URL]);
     follow
-        .env("KONSUL_HTTP_ADDR", format!("http://{}", node.http))
+        .env("KONSUL_HTTP_ADDR", crate::support::konsulctl::admin_socket(node))
         .env("AWS_ENDPOINT_URL", format!("http://{}", line.address));
     follow.env("AWS_SHARED_CREDENTIALS_FILE", "keys").env_remove("AWS_ACCESS_KEY_ID").stdin(Stdio::null());
     let _follow = KillOnDrop(follow.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
