@@ -84,7 +84,7 @@ roll_to() {
   done
 }
 
-is_reported_open() { [[ $(on "$1" konsulctl status --json) == *cluster_open* ]]; }
+is_reported_open() { [[ $(on "$1" konsulctl status) == *"access control is not enforced"* ]]; }
 
 finalize() {
   local n
