@@ -225,7 +225,7 @@ KNOWN: dict[str, Condition] = {
     "a transaction with other objects": lambda d: asks(d, "txn") and after(d, '"Node"') and statuses(d) == (200, 403),
     "`/v1/batch`": lambda d: asks(d, "batch") and statuses(d) == (404, 200),
     "`/v1/agent/members?wan`": lambda d: asks(d, "agent/members") and d.in_konsul == ["n1.dc1"],
-    "`consul join -wan`": lambda d: asks(d, "agent/join") and statuses(d) == (200, 400) and "cluster link" in d.konsul.body,
+    "`consul join -wan`": lambda d: asks(d, "agent/join") and statuses(d) == (200, 403) and "only administrators" in d.konsul.body,
     "`X-Cache`": lambda d: asks(d, ".*&cached") and d.where in ("header.x-cache", "header.age"),
     "always has the index 1": lambda d: asks(d, "query/.*/execute") and d.where == "header.x-consul-index" and d.in_consul == "1",
     "`ConsistencyLevel`": lambda d: asks(d, "query/.*/execute.stale") and d.where == "body.ConsistencyLevel",

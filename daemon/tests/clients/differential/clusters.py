@@ -31,7 +31,8 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side
         ports[host] = Ports(http=int(node.address.split(":")[1]), dns=own_port())
         cluster.enter(node, role, settings | {"dns.listen": [f"127.0.0.1:{ports[host].dns}"]})
     until("Konsul has both hosts", lambda: len(server.get("/v1/health/state/passing")) == len(MEMBERS))
-    cluster.guard()
+    # Local lookups would hide whether rules apply as in Consul.
+    cluster.guard("--anonymous=none")
     until("the agent of Konsul checks tokens", lambda: get(ports["agent"].http, "agent/self", "") is None)
     return cleanup.enter_context(contextlib.closing(Side(ports, server.token)))
 

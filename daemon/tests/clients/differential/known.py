@@ -159,6 +159,16 @@ def operations(d: Difference) -> list[tuple[str, dict[str, Any]]]:
     return [member for element in d.request.body for member in element.items()] if d.request.path == "txn" else []
 
 
+@known("the output and definitions of checks", page="access-control.md")
+def details_of_checks(d: Difference) -> object:
+    return d.request.token == "anonymous" and re.search(r"\.(Output|Definition)\b", d.where) and d.in_konsul in ("", ABSENT)
+
+
+@known("lists of sessions and events", page="access-control.md")
+def anonymous_list(d: Difference) -> object:
+    return d.request.token == "anonymous" and asks(d, "session/(info|list|node)|event/list") and statuses(d) == (200, 403)
+
+
 @known("sets a flag", changes_state=True)
 def false_flag(d: Difference) -> object:
     is_of_deletion = after(d, r"DELETE kv/.*recurse=(false|odd)")

@@ -207,9 +207,9 @@ class Cluster:
         assert done.returncode == 0, f"{words}: {done.stderr}"
         return done.stdout.strip()
 
-    def guard(self):
+    def guard(self, *options):
         """Closes the cluster if it is open, and gives the requests of the tests a management token."""
-        self.konsulctl("acl", "enable")
+        self.konsulctl("acl", "enable", *options)
         root = self.konsulctl("acl", "token", "create", "--management", "--description=Initial Management Token")
         for node in [*self.servers, *self.agents]:
             node.token = root
