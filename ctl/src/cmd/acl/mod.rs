@@ -166,7 +166,7 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
     let is_first_time = before.mode == Mode::Off && !before.bootstrapped;
-    let anonymous = args.anonymous.or(is_first_time.then_some(AnonymousAccess::Local));
+    let anonymous = args.anonymous.or_else(|| is_first_time.then_some(AnonymousAccess::Local));
     let mut current = before.clone();
     let mut changes_anonymous = false;
     if let Some(anonymous) = anonymous {

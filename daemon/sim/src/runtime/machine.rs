@@ -4,13 +4,12 @@
 
 use super::instant::SimInstant;
 use super::scheduler::{self, Pause};
-use std::pin::pin;
 use std::task::{Poll, Waker};
 
 /// Runs a future with the clock of this machine, and only while the machine is not paused.
-pub(crate) async fn on_machine<F: Future>(id: u64, future: F) -> F::Output {
-    let mut future = pin!(future);
-    std::future::poll_fn(|context| {
+pub(crate) fn on_machine<F: Future>(id: u64, future: F) -> impl Future<Output = F::Output> {
+    let mut future = Box::pin(future);
+    std::future::poll_fn(move |context| {
         let is_paused = scheduler::with(|scheduler| {
             let pause = scheduler.machines.entry(id).or_default().pause.as_mut();
             pause.map(|pause| pause.waiting.push(context.waker().clone())).is_some()
@@ -23,7 +22,6 @@ pub(crate) async fn on_machine<F: Future>(id: u64, future: F) -> F::Output {
         scheduler::with(|scheduler| scheduler.current_machine = outer);
         polled
     })
-    .await
 }
 
 /// Returns the time that the clock of this machine shows.
