@@ -246,7 +246,7 @@ async fn restore_all(readable: &ArchiveFile, args: &RestoreArgs, context: &Conte
     }
     let backup = if needs_backup { Some(args.safety.backup.save(args.konsuld.runner(), context).await?) } else { None };
     if let Some(saved) = &backup {
-        context.output.note(&format!("Saved the current state as {}; restore it to undo this restore", saved.file));
+        context.output.note(&format!("Saved the current state as {}; restore it to get the keys back", saved.file));
     }
     let restored = replace_state(readable, how, context).await?;
 
