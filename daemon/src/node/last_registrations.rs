@@ -167,7 +167,7 @@ impl LastRegistrations {
     }
 }
 
-/// Sends a request to a server, and returns the body of its response. It is no heartbeat, and leaves the cached rows unchanged.
+/// Sends a request to a server, and returns the body of its response. Unlike a heartbeat, it leaves the cached rows unchanged.
 async fn call(upstream: &Upstream, method: Method, route: &str, body: Vec<u8>) -> Result<Bytes, RegisterError> {
     let path = format!("/v1/internal/agent/{route}?version={VERSION_MAX}");
     let request = upstream::build_request(method, &path, body).expect("the path is valid");

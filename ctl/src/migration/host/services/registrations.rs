@@ -249,7 +249,7 @@ impl RegistrationCopier {
             |subject: &RegistrationId| existing.by_id.contains_key(subject) && !wanted.by_id.contains_key(subject);
         for (subject, registration) in &existing.by_id {
             let owner = registration.owning_service_id();
-            // A check cannot change its service, so one that has moved is registered anew.
+            // A check cannot change its service, so one that has moved is registered again.
             let has_moved = wanted.by_id.get(subject).is_some_and(|wanted| wanted.owning_service_id() != owner);
             // A service takes its checks with it. Without them, it would be healthy for a moment.
             if (is_gone(subject) || has_moved) && !is_gone(&owner) {
