@@ -66,6 +66,11 @@ if [ "$1" -ge 2 ]; then
         "as its changelog describes. Then install this version again." >&2
       exit 1
       ;;
+    "konsuld 1."*)
+      sh -s <<'END_OF_SCRIPT' || exit 1
+@BEFORE_UPGRADE@
+END_OF_SCRIPT
+      ;;
   esac
 fi
 # The user must exist before the files are installed, because it owns some of them.

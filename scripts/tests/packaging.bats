@@ -94,6 +94,7 @@ install_deb() {
   else
     files=usr/share/konsul/$files
     for script in preinst postinst postrm; do install "packaging/debian/konsul.$script" "$tree/DEBIAN/$script"; done
+    sed --in-place -e '/^@BEFORE_UPGRADE@$/{r packaging/before-upgrade' -e 'd}' "$tree/DEBIAN/preinst"
   fi
   mkdir --parents "$tree/$files"
   echo "toml $1" >"$tree/$files/konsul.toml"
@@ -110,6 +111,48 @@ etc_has() { [[ $(cat "$root"/etc/konsul/* | xargs) == "$1" ]]; }
   run install_deb 2.0.0-1
   [[ $status -ne 0 && $output == *"cannot upgrade version 1.0.0-1. First upgrade"*"to 1.1.0"* ]]
   [[ $(dpkg-query --root="$root" --show --showformat='${Version} ${Status}' konsul) == "1.0.0-1 install ok installed" ]]
+}
+
+# put_in_root PATH LINE...
+put_in_root() { printf '%s\n' "${@:2}" | install -D --mode=644 /dev/stdin "$root/$1"; }
+
+@test "the .deb refuses an upgrade that would break a unit, and names the unit and the step" {
+  local units=etc/systemd/system
+  install_deb 1.1.0-1
+  put_in_root $units/old.service.d/lock.conf '[Unit]' 'Wants=konsul-lock@%N.service'
+  put_in_root $units/main.service '[Service]' "ExecStart=/usr/bin/konsulctl lock main/lock \\" '  --standby -- main'
+  put_in_root $units/ready.service '[Service]' Type=notify 'ExecStart=konsulctl lock ready/lock -- ready'
+  put_in_root $units/konsul-failover@slow.service.d/override.conf '[Service]' 'ExecStart=konsulctl lock slow --standby --unit %i.service'
+  put_in_root $units/plain.service '[Service]' '# Wants=konsul-lock@plain.service' 'ExecStart=konsulctl lock jobs/a -- a --standby'
+  put_in_root $units/pair.service.d/lock.conf '[Unit]' 'Wants=konsul-failover@%N.service'
+  run install_deb 2.0.0-1
+  [[ $status -ne 0 && $output == *'old.service uses konsul-lock@'*'"Convert a pair"'* ]]
+  [[ $output == *"konsul-failover@slow.service has its own ExecStart="* ]]
+  [[ $output == *"main.service has konsulctl lock as"* && $output == *"ready.service has konsulctl lock as"* ]]
+  [[ $output != *plain.service* && $output != *pair.service* && ! -e $root/var/lib/konsul-lock ]]
+  [[ $(dpkg-query --root="$root" --show --showformat='${Version} ${Status}' konsul) == "1.1.0-1 install ok installed" ]]
+  rm -r "$root/$units"/{old.service.d,main.service,ready.service,konsul-failover@slow.service.d}
+  install_deb 2.0.0-1
+}
+
+@test "an upgrade of the .deb from 1.1.0 records the key of each pair" {
+  local name state=var/lib/konsul-lock
+  install_deb 1.1.0-1
+  for name in web php8.2-fpm 'app@a\x2db' pool@; do
+    put_in_root "usr/local/lib/systemd/system/$name.service.d/lock.conf" "$(<packaging/failover.conf)"
+  done
+  put_in_root etc/konsul/failover-php8.2-fpm.conf GRACE=1m 'KEY="php/lock"'
+  put_in_root etc/konsul/failover-pool@one.conf KEY=one/lock
+  put_in_root run/konsul-lock/php8.2-fpm/environment KONSUL_LOCK_KEY=php/earlier
+  put_in_root $state/web.service.failed cause
+  install_deb 2.0.0-1
+  install_deb 1.1.0-1
+  install_deb 2.0.0-1
+  cd "$root/$state"
+  [[ $(<web.service.keys) == konsul/locks/web && ! -e web.service.failed ]]
+  [[ $(<php8.2-fpm.service.keys) == $'php/lock\nphp/earlier' ]]
+  [[ $(<'app@a\x2db.service.keys') == 'konsul/locks/app@a\x2db' ]]
+  [[ $(<pool@one.service.keys) == one/lock ]]
 }
 
 @test "upgrades and rollbacks of the .deb keep an edited file, renew the others, and ask nothing" {

@@ -1,7 +1,6 @@
-//! Finds units of this host that run something without the lock that was meant to guard them, jobs that cannot run, and pairs whose lock
-//! ignores health.
+//! Finds units of this host that run something without the lock that was meant to guard them, and jobs that cannot run.
 
-use super::finding::{Finding, SUDO_REMEDY, ok, unknown, warning};
+use super::finding::{Finding, SUDO_REMEDY, unknown, warning};
 use crate::{format::shell, host::program};
 use std::{fs, path::Path};
 
@@ -19,7 +18,7 @@ pub(super) fn check() -> Vec<Finding> {
     }
     match program::run("systemctl", &["show", "--all", "--property", PROPERTIES, "--", "*.service", "*.timer"]) {
         Ok(shown) => {
-            let finders = [unguarded_lines, unguarded_timer, failing_job, pair_without_failover];
+            let finders = [unguarded_lines, unguarded_timer, failing_job];
             shown.split("\n\n").filter_map(|unit| finders.iter().find_map(|find| find(unit))).collect()
         }
         Err(error) => vec![unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY)],
@@ -44,7 +43,7 @@ fn unguarded_lines(unit: &str) -> Option<Finding> {
     let mut names: Vec<String> = unlocked.iter().map(|(name, _)| format!("{name}=")).collect();
     names.dedup();
     let found = format!("{} runs {} without its lock", property(unit, "Id"), names.join(" and "));
-    Some(warning(CHECK_NAME, found, format!("convert it to a holder unit, as {PAGE} describes")))
+    Some(warning(CHECK_NAME, found, format!("use a holder unit instead, as {PAGE} describes")))
 }
 
 /// Finds a timer with the drop-in for jobs that also starts the job directly.
@@ -84,19 +83,6 @@ fn failing_job(unit: &str) -> Option<Finding> {
     None
 }
 
-/// Finds a service under `konsul-lock@`. That works as it was set up, so it gets no warning.
-fn pair_without_failover(unit: &str) -> Option<Finding> {
-    let service = property(unit, "Id").strip_prefix("konsul-lock@")?;
-    if property(unit, "ActiveState") != "active" {
-        return None;
-    }
-    let found = format!(
-        "{service} does not move for a failing check or a maintenance; for that, replace its drop-in with \
-         /usr/share/konsul/failover.conf and keep its key, as \"Convert a pair\" in {PAGE} describes"
-    );
-    Some(ok(CHECK_NAME, found))
-}
-
 /// Returns the setting with which a timer bypasses the holder, and the unit that it starts. A timer's own `Unit=` wins over a drop-in.
 fn direct_start<'u>(timer: &'u str, job: &'u str) -> Option<(&'static str, &'u str)> {
     if !names_job_holder(timer) {
@@ -118,7 +104,7 @@ mod tests {
             let unit = format!("{}ExecStop=\nId=a.service\n", lines.iter().map(line).collect::<String>());
             unguarded_lines(&unit).map(|finding| finding.found)
         };
-        let locked = ("ExecStart", "konsulctl lock a/lock --standby -- a");
+        let locked = ("ExecStart", "konsulctl lock a/lock -- a");
         let before = ("ExecStartPre", "ip address add");
         let named = found(&[before, before, locked, ("ExecStopPost", "ip address delete")]);
         assert_eq!(named.unwrap(), "a.service runs ExecStartPre= and ExecStopPost= without its lock");
