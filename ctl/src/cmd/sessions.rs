@@ -8,7 +8,7 @@ use crate::{
 };
 use anyhow::bail;
 use konsul_api::{
-    session::{HeldLock, SessionPage, SessionStatus},
+    session::{BlockedKey, HeldLock, SessionPage, SessionStatus},
     text::escape_single_line,
 };
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub(crate) struct SessionsArgs {
 enum SessionsCommand {
     /// List sessions with their expiry and the locks that they hold
     #[command(
-        after_help = "ENDS IN is the time until a session ends if its client does not renew it; twice its TTL at most.\n\n\
+        after_help = "ENDS IN is the time until a session ends if its client does not renew it; twice its TTL at most. \
+        A note names each blocked key, which waits for the release of its former holder.\n\n\
         Examples:\n  konsulctl sessions list\n  konsulctl sessions list --node n1 --json"
     )]
     List {
@@ -44,13 +45,22 @@ enum SessionsCommand {
     /// End a session: its keys are released or deleted
     #[command(
         after_help = "The client that created it loses its locks. Other clients can acquire them only after the \
-                      session's lock delay, which gives that client time to notice.\n\n\
+                      session's lock delay, which gives that client time to notice. The keys of `konsulctl lock` are blocked \
+                      until it has stopped its work and released them, or for twice the TTL.\n\n\
                       Examples:\n  konsulctl sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d"
     )]
     End(SessionIdArg),
+    /// Free the keys that are blocked for a former holder, which you know has stopped
+    #[command(
+        after_help = "A key whose holder has lost it is blocked until that holder releases it, or for twice the TTL of its session. \
+                      This command releases it in the holder's place. If the holder still works, two clients then work at once.\n\n\
+                      Exit code 1 if no key is blocked for this session.\n\n\
+                      Examples:\n  konsulctl sessions unblock 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d"
+    )]
+    Unblock(SessionIdArg),
 }
 
-/// The session of `konsulctl sessions info` and `end`.
+/// The session of `konsulctl sessions info`, `end` and `unblock`.
 #[derive(Debug, clap::Args)]
 struct SessionIdArg {
     /// Id of the session, as `sessions list` shows it
@@ -63,23 +73,48 @@ pub(crate) async fn run(args: SessionsArgs, context: &Context) -> anyhow::Result
         SessionsCommand::List { node } => list(node.as_deref(), context).await,
         SessionsCommand::Info(SessionIdArg { id }) => show_session(&find_session(&id, context).await?, context),
         SessionsCommand::End(SessionIdArg { id }) => end_session(&find_session(&id, context).await?, context).await,
+        SessionsCommand::Unblock(SessionIdArg { id }) => unblock(&id, context).await,
     }
 }
 
 async fn list(node: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
     let mut all: Vec<SessionStatus> = Vec::new();
+    let mut blocked = Vec::new();
     loop {
         let path = Path::new("/v1/cluster/sessions")
             .with_optional_param("node", node)
             .with_optional_param("after", all.last().map(|last| &last.id));
         let page: SessionPage = context.client.get(path).await?;
         all.extend(page.sessions);
+        blocked.extend(page.blocked);
         if !page.more {
             break;
         }
     }
-    context.output.print_list(&all, "no sessions", || {
+    let exit = context.output.print_list(&all, "no sessions", || {
         output::table(&["ID", "NAME", "NODE", "TTL", "ENDS IN", "HOLDS"], all.iter().map(session_row))
+    })?;
+    for BlockedKey { key, session, ends_in_ms } in &blocked {
+        let key = escape_single_line(key.as_bytes());
+        let left = format_seconds(*ends_in_ms);
+        context.output.note(&format!("{key} is blocked for {left} more, unless session {session} releases it"));
+    }
+    Ok(exit)
+}
+
+/// Releases the blocked keys of a former holder. Keys that the session still holds stay locked.
+async fn unblock(id: &str, context: &Context) -> anyhow::Result<Exit> {
+    let page: SessionPage = context.client.get(Path::new("/v1/cluster/sessions").with_param("id", id)).await?;
+    if page.blocked.is_empty() {
+        bail!("no key is blocked for session {id}; see `konsulctl sessions list`");
+    }
+    for block in &page.blocked {
+        let request = ApiRequest::put(Path::kv(&block.key).with_param("release", &block.session));
+        let _was_held: bool = context.client.send_for_json(&request).await?;
+    }
+    context.output.print_result(&page.blocked, || {
+        let lines = page.blocked.iter().map(|block| format!("unblocked: {}", escape_single_line(block.key.as_bytes())));
+        lines.collect::<Vec<_>>().join("\n")
     })
 }
 

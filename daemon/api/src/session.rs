@@ -32,6 +32,9 @@ pub struct Session {
     /// The checks in the format that clients used before Consul 1.7.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<String>,
+    /// Whether each lock of the session ends only by its release, or two TTLs after the last renewal. Consul has no such field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lease: bool,
     /// Log index of the creation.
     #[serde(default)]
     pub create_index: u64,
@@ -67,6 +70,20 @@ pub struct SessionPage {
     pub sessions: Vec<SessionStatus>,
     /// Whether there are more sessions. The client requests them with `after`, the id of the last session on this page.
     pub more: bool,
+    /// The keys that wait for the release of their former holder, at most 1,000. Only the first page has them, and none with `node`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<BlockedKey>,
+}
+
+/// A key that no other session can lock yet, because its former holder may still be working.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedKey {
+    /// The key, which may not exist.
+    pub key: String,
+    /// The former holder. A release with this session frees the key at once, even if the session has ended.
+    pub session: String,
+    /// The milliseconds from now until the key is free without that release.
+    pub ends_in_ms: u64,
 }
 
 /// A session with the keys that it holds and the time at which it expires.

@@ -35,6 +35,7 @@ mod kv;
 mod limits;
 mod link;
 mod lock;
+mod lock_delay;
 mod members;
 mod open;
 mod outcome;
@@ -96,6 +97,7 @@ pub use kv::{
 pub use limits::RowLimit;
 pub use link::{IncomingLink, Link, OutgoingLink, WriteLink};
 pub use lock::LockWrite;
+pub use lock_delay::BlockedKey;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
 pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnFailureCause, TxnResult};
 pub use prepared_query::{PreparedQuery, PreparedQueryWrite};
@@ -106,7 +108,7 @@ pub use restore::{ActiveRestore, EndSessionsAndRestore, Restore, StagedEntry, St
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::{KEY_BYTES_MAX, TableName};
-pub use session::{ExpireSessions, Session, SessionBehavior, SessionCreator, SessionWrite};
+pub use session::{ExpireSessions, LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
 pub use stream_hash::StreamHash;

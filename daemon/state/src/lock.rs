@@ -7,10 +7,9 @@ use crate::codec::{DecodeError, Reader};
 use crate::fields::{Decode, encoded, fields};
 use crate::kv::{self, EntryHead, RestoredHead, tombstone};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
-use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, STAGED, sm};
-use crate::version::{self, VERSION_OF_LINKS};
+use crate::schema::{KEYS_BY_SESSION, KV, LOCK_INDEXES, SESSIONS, SM, STAGED, sm};
 use crate::writes::Writes;
-use crate::{Index, NotApplied, Outcome, Proposal, StateError};
+use crate::{Index, NotApplied, Outcome, Proposal, StateError, lock_delay};
 use std::fmt;
 
 /// The number of stored lock indexes above which those of deleted keys are removed. One floor then stands for all of them.
@@ -82,7 +81,7 @@ pub(crate) enum LockRefusal {
     InvalidSession,
     /// Another session holds the lock.
     HeldByOther,
-    /// The lock delay after the end of the last holder's session has not passed yet.
+    /// The last holder has lost the key, and its lock delay or block has not passed yet.
     InLockDelay,
     /// The session does not hold the lock.
     NotHeld,
@@ -122,8 +121,12 @@ fn acquire(
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);
-    if !is_held_by_session && is_in_lock_delay(w, key)? {
-        return Ok(Err(LockRefusal::InLockDelay));
+    if !is_held_by_session {
+        // A block protects the former holder, so it does not apply to that session.
+        lock_delay::lift_block(w, key, session)?;
+        if lock_delay::is_running(w, key)? {
+            return Ok(Err(LockRefusal::InLockDelay));
+        }
     }
     let lock_index = match old {
         Some(head) if is_held_by_session => head.lock_index,
@@ -142,6 +145,8 @@ fn acquire(
     Ok(Ok(head))
 }
 
+/// Unlocks a key, and writes the value. A session that has lost the key writes nothing, and only lifts its block. A transaction fails
+/// then, which undoes that too.
 fn release(
     w: &mut Writes<'_>,
     index: Index,
@@ -149,7 +154,10 @@ fn release(
 ) -> Result<Result<EntryHead, LockRefusal>, StateError> {
     let LockWrite { key, value, flags, session, .. } = *lock;
     let old = kv::get(&w.tables, &w.txn, key)?.map(|(head, _)| head);
-    let Some(old) = old.filter(|head| head.session == Some(session)) else { return Ok(Err(LockRefusal::NotHeld)) };
+    let Some(old) = old.filter(|head| head.session == Some(session)) else {
+        lock_delay::lift_block(w, key, session)?;
+        return Ok(Err(LockRefusal::NotHeld));
+    };
     let head = EntryHead { flags, modify_index: index.get(), session: None, ..old };
     kv::put_with_lock_change(w, index, key, &head, value)?;
     w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
@@ -169,65 +177,6 @@ impl fmt::Display for SessionId {
         }
         Ok(())
     }
-}
-
-/// The longest lock delay: the time after the end of a session for which its keys cannot be locked.
-const LOCK_DELAY_MS_MAX: u64 = 60_000;
-
-/// Returns the factor for the lock delay of a session that the removal of its host or a restore ends. A client that cannot reach the
-/// cluster then relies on its lock until its TTL has passed, and only afterwards begins to stop.
-pub(crate) fn forced_end_delay_factor(w: &Writes<'_>) -> Result<u64, StateError> {
-    Ok(if version::current(w)? >= VERSION_OF_LINKS { 2 } else { 1 })
-}
-
-/// Applies [`forced_end_delay_factor`] to the rest of each running lock delay.
-pub(crate) fn extend_lock_delays(w: &mut Writes<'_>) -> Result<(), StateError> {
-    let factor = forced_end_delay_factor(w)?;
-    if factor == 1 {
-        return Ok(());
-    }
-    let mut running = Vec::new();
-    for record in w.tables.at(LOCK_DELAYS).scan_prefix(&w.txn, &[])? {
-        let (key, end) = record?;
-        let end =
-            u64::from_be_bytes(Reader::new(end).array("end of a lock delay").map_err(|e| LOCK_DELAYS.damaged(e))?);
-        if end > w.times.cluster_ms {
-            running.push((key.to_vec(), end - w.times.cluster_ms));
-        }
-    }
-    running.into_iter().try_for_each(|(key, left_ms)| start_lock_delay(w, &key, left_ms * factor))
-}
-
-/// Prevents every session from locking this key for `ms` milliseconds of the cluster clock.
-pub(crate) fn start_lock_delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Result<(), StateError> {
-    let now = w.times.cluster_ms;
-    prune_delays(w, now)?;
-    let end = now.saturating_add(ms.min(LOCK_DELAY_MS_MAX)).to_be_bytes();
-    if let Some(old) = w.tables.at(LOCK_DELAYS).get(&w.txn, key)?.map(<[u8]>::to_vec) {
-        w.delete(LOCK_DELAYS_BY_END, &[&old, key].concat())?;
-    }
-    w.put(LOCK_DELAYS, key, &[&end])?;
-    w.put(LOCK_DELAYS_BY_END, &[&end, key].concat(), &[])
-}
-
-fn is_in_lock_delay(w: &Writes<'_>, key: &[u8]) -> Result<bool, StateError> {
-    let Some(end) = w.tables.at(LOCK_DELAYS).get(&w.txn, key)? else { return Ok(false) };
-    Ok(end > w.times.cluster_ms.to_be_bytes().as_slice())
-}
-
-/// Deletes the lock delays that have passed.
-fn prune_delays(w: &mut Writes<'_>, now: u64) -> Result<(), StateError> {
-    // Each key of `LOCK_DELAYS_BY_END` is the big-endian end of a delay, followed by the locked key. So bytes compare like times.
-    let now = now.to_be_bytes();
-    while let Some((order, _)) = w.tables.at(LOCK_DELAYS_BY_END).first(&w.txn)? {
-        if order >= now.as_slice() {
-            break;
-        }
-        let order = order.to_vec();
-        w.delete(LOCK_DELAYS, &order[now.len()..])?;
-        w.delete(LOCK_DELAYS_BY_END, &order)?;
-    }
-    Ok(())
 }
 
 /// The common record of deleted keys whose own lock indexes were removed.

@@ -16,7 +16,8 @@
 //! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
 //! version 7 a restore switches two tables of keys instead of copying one. Since version 8 the history keeps the value before the
 //! last write, a check cannot move to another service, and the commit of a restore ends the sessions that hold keys. A session
-//! also names its creator, and a deleted token leaves its description.
+//! also names its creator, and a deleted token leaves its description. Sessions can be leases, and a key
+//! that a session with a TTL loses early can be blocked.
 //!
 //! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
 //! it further, once every member supports the next one. The version is never lowered.

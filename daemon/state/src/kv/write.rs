@@ -8,7 +8,7 @@ use crate::fields::variants;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, TOMBSTONES};
 use crate::writes::Writes;
-use crate::{Index, NotApplied, Outcome, Proposal, StateError};
+use crate::{Index, NotApplied, Outcome, Proposal, StateError, lock_delay};
 
 /// One key/value write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -227,6 +227,7 @@ fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -
     history::record_change(w, index, key, ended, ChangeKind::Deleted)?;
     if let Some(session) = head.session {
         w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
+        lock_delay::block_deleted_key(w, key, &head)?;
     }
     w.changes.keys.push(key.into());
     tombstone::insert(w, index, key)?;
@@ -255,6 +256,7 @@ fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<WriteE
         }
     }
     history::record_tree_deletion(w, index, prefix)?;
+    lock_delay::block_deleted_tree(w, prefix)?;
     w.delete_prefix(KV, prefix)?;
     tombstone::remove_under_prefix(w, prefix)?;
     if prefix.is_empty() {

@@ -17,7 +17,8 @@ use crate::table::TableId;
 use crate::version::{self, VERSION_OF_KEY_SWITCH, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{
-    AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock, session,
+    AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock_delay,
+    session,
 };
 
 /// Roughly what a written or copied entry has more than a staged one: a longer head, and the stamp for the history.
@@ -280,7 +281,7 @@ fn commit(w: &mut Writes<'_>, index: Index, id: [u8; 16], entries: u64) -> Resul
         return Ok(Outcome::Refused(why));
     }
     if version::current(w)? >= VERSION_OF_SAFE_DEFAULTS {
-        // Their clients notice that, and no other session gets these keys within the lock delay.
+        // Their clients notice that, and no other session gets these keys while they may still be working.
         session::end_lock_holders(w, index)?;
     }
     if switch::is_staging(w)? {
@@ -292,7 +293,7 @@ fn commit(w: &mut Writes<'_>, index: Index, id: [u8; 16], entries: u64) -> Resul
     end_staging(w)?;
     // No session holds a key after the restore.
     w.tables.at(KEYS_BY_SESSION).clear(&mut w.txn)?;
-    lock::extend_lock_delays(w)?;
+    lock_delay::extend_for_restore(w)?;
     tombstone::clear(w)?;
     w.indexes.set(KV, index.get());
     w.changes.affects_everything = true;

@@ -4,18 +4,30 @@ use super::{Session, SessionBehavior, dependency_key, record_session_change};
 use crate::changes::{SessionChange, SessionEndReason};
 use crate::codec::DecodeError;
 use crate::kv::{self, EntryHead};
+use crate::lock_delay::Delay;
 use crate::schema::{KEYS_BY_SESSION, KV, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE, Tables};
 use crate::table::TableId;
 use crate::writes::Writes;
-use crate::{Index, KvWrite, StateError, lock, rows};
+use crate::{Index, KvWrite, StateError, rows};
 use heed::RoTxn;
 
 /// Ends a session. Returns whether it existed.
 pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEndReason) -> Result<bool, StateError> {
+    end_with_delay(w, index, id, why, |w, session| Delay::after_end(w, session, why))
+}
+
+fn end_with_delay(
+    w: &mut Writes<'_>,
+    index: Index,
+    id: [u8; 16],
+    why: SessionEndReason,
+    delay_of: impl FnOnce(&Writes<'_>, &Session<'_>) -> Result<Delay, StateError>,
+) -> Result<bool, StateError> {
     let Some(record) = w.tables.at(SESSIONS).get(&w.txn, &id)?.map(<[u8]>::to_vec) else { return Ok(false) };
     let session = rows::decode::<Session<'_>>(&record).map_err(|e| SESSIONS.damaged(e))?.value;
-    let factor = if why == SessionEndReason::NodeRemoved { lock::forced_end_delay_factor(w)? } else { 1 };
-    let delay_ms = session.lock_delay_ns / 1_000_000 * factor;
+    let delay = delay_of(w, &session)?;
+    // The session goes first, so that the deletion of its own keys does not block them.
+    w.delete(SESSIONS, &id)?;
     for key in held_keys(w, id)? {
         let Some((head, value)) = kv::get(&w.tables, &w.txn, &key)? else { continue };
         if head.session != Some(id) {
@@ -33,12 +45,9 @@ pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEn
                 kv::write(w, index, &KvWrite::Delete { key: &key })?;
             }
         }
-        if delay_ms > 0 {
-            lock::start_lock_delay(w, &key, delay_ms)?;
-        }
+        delay.start(w, &key)?;
     }
     w.delete_prefix(KEYS_BY_SESSION, &id)?;
-    w.delete(SESSIONS, &id)?;
     w.delete(SESSIONS_BY_NODE, &dependency_key(&[session.node], id))?;
     for check in session.all_checks() {
         w.delete(SESSIONS_BY_CHECK, &dependency_key(&[session.node, check], id))?;
@@ -69,10 +78,10 @@ pub(crate) fn end_sessions_of_node(w: &mut Writes<'_>, index: Index, node: &str)
     Ok(())
 }
 
-/// Ends every session that holds a key.
+/// Ends every session that holds a key, for a restore.
 pub(crate) fn end_lock_holders(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
     for id in lock_holders(&w.tables, &w.txn)? {
-        end(w, index, id, SessionEndReason::DestroyedByClient)?;
+        end_with_delay(w, index, id, SessionEndReason::DestroyedByClient, Delay::after_restore)?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ mod end;
 mod record;
 
 pub(crate) use end::{end, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
-pub use record::{Session, SessionBehavior, SessionCreator};
+pub use record::{LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};

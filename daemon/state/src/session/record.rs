@@ -3,6 +3,9 @@
 use crate::author::Author;
 use crate::fields::{fields, variants};
 
+/// The lock delay of a session whose client has chosen none.
+pub const LOCK_DELAY_DEFAULT_NS: u64 = 15_000_000_000;
+
 /// The effect of a session's end on the keys that it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum SessionBehavior {
@@ -76,6 +79,8 @@ pub struct Session<'a> {
     pub node_checks: Vec<&'a str>,
     /// The client that created the session. The state machine takes it from the author of the command, which leaves it unknown.
     pub creator: SessionCreator,
+    /// Whether each lock of the session ends only by its release, or two TTLs after the last renewal. Since cluster version 8.
+    pub is_lease: bool,
     /// The checks of services that the session depends on, as (id, namespace); `None`: the client gave none.
     pub service_checks: Option<Vec<(&'a str, &'a str)>>,
 }
@@ -89,5 +94,6 @@ impl<'a> Session<'a> {
 }
 
 fields!(Session<'a> {
-    id, name, node, lock_delay_ns, behavior, ttl, ttl_ms, checks, node_checks, creator = 0x80, service_checks
+    id, name, node, lock_delay_ns, behavior, ttl, ttl_ms, checks, node_checks, creator = 0x80, is_lease = 0x81,
+    service_checks
 });

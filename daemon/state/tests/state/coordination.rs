@@ -49,7 +49,7 @@ impl Log {
         changes
     }
 
-    fn report(&self, node: &str, check_id: &str, status: CheckStatus) -> Changes {
+    pub(crate) fn report(&self, node: &str, check_id: &str, status: CheckStatus) -> Changes {
         let report = CheckReport { node, check_id, status, output: "" };
         let (outcome, changes) = self.apply(&Command::Catalog(CatalogWrite::ReportCheck(report)));
         assert_eq!(outcome, Outcome::Written(true));

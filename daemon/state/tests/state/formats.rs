@@ -76,6 +76,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("lock", Command::Lock(LOCK)),
         ("unlock", Command::Lock(LockWrite { acquire: false, ..LOCK })),
         ("session-create", Command::Session(SessionWrite::Create(session()))),
+        ("session-create-lease", Command::Session(SessionWrite::Create(Session { is_lease: true, ..session() }))),
         ("session-end", Command::Session(SessionWrite::End { id: ID, is_expired: true })),
         (
             "register",

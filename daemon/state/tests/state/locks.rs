@@ -3,9 +3,10 @@
 use crate::common::TestStore;
 use crate::coordination::{A, B, Log, two_sessions, web_on};
 use konsul_state::{
-    CatalogWrite, Command, Deregistration, EndSessionsAndRestore, Index, KvWrite, LockWrite, Outcome, Proposal, Record,
-    RecordLoader, Restore, Session, SessionChange, SessionEndReason, SessionWrite, StagedEntry, StateError,
-    VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS, VERSION_OF_SAFE_DEFAULTS, View, divide_group,
+    CatalogWrite, CheckStatus, Command, Deregistration, EndSessionsAndRestore, Index, KvWrite, LOCK_DELAY_DEFAULT_NS,
+    LockWrite, Outcome, Proposal, Record, RecordLoader, Restore, Session, SessionBehavior, SessionChange,
+    SessionEndReason, SessionWrite, StagedEntry, StateError, TxnOp, VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS,
+    VERSION_OF_SAFE_DEFAULTS, View, divide_group,
 };
 use std::cell::Cell;
 
@@ -189,4 +190,166 @@ fn no_lock_index_is_reused_after_an_index_jump() {
         let (_, lock_index) = next.holder(key).unwrap();
         assert!(lock_index > 1_000 && lock_index <= next.index.get(), "{key}: {lock_index}");
     }
+}
+
+/// Longer than the longest lock delay.
+const TTL_MS: u64 = 100_000;
+const CONSUL_LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
+
+/// The ways in which session A, on host n2, can lose the key `a/k`.
+#[derive(Debug, Clone, Copy)]
+enum Loss {
+    Expiry,
+    Destroy,
+    FailedCheck,
+    RemovedHost,
+    Restore,
+    DeletedKey,
+    DeletedTree,
+}
+
+const LOSSES: [Loss; 7] = [
+    Loss::Expiry,
+    Loss::Destroy,
+    Loss::FailedCheck,
+    Loss::RemovedHost,
+    Loss::Restore,
+    Loss::DeletedKey,
+    Loss::DeletedTree,
+];
+
+fn lease() -> Session<'static> {
+    Session { ttl_ms: TTL_MS, lock_delay_ns: 2 * TTL_MS * 1_000_000, is_lease: true, ..Session::default() }
+}
+
+fn restore_nothing(log: &Log) {
+    let (id, mut command) = ([1; 16], Vec::new());
+    log.apply(&Command::Restore(Restore::Begin { id }));
+    let commit = Restore::Commit { id, entries: 0 };
+    let is_old = log.view().cluster_version().unwrap() < VERSION_OF_SAFE_DEFAULTS;
+    EndSessionsAndRestore { session_ids: if is_old { &[A] } else { &[] }, step: &commit }.encode(&mut command);
+    log.apply(&Command::decode(&command).unwrap());
+}
+
+/// Returns a log in which a session like `holder` has just lost its key, which had these flags.
+fn after_loss(version: u32, holder: &Session<'static>, flags: u64, loss: Loss) -> Log {
+    let log = Log::at_version(version);
+    for (id, node) in [(A, "n2"), (B, "n1")] {
+        log.register(web_on(node));
+        assert_eq!(log.session(Session { id, node, checks: vec!["http"], ..holder.clone() }), Outcome::None);
+    }
+    let lock = LockWrite { acquire: true, key: b"a/k", value: b"v", flags, session: A };
+    assert_eq!(log.apply(&Command::Lock(lock)).0, Outcome::Written(true));
+    let host = Deregistration { node: "n2", service_id: "", check_id: "" };
+    match loss {
+        Loss::Expiry => drop(log.apply(&Command::Session(SessionWrite::End { id: A, is_expired: true }))),
+        Loss::Destroy => drop(log.apply(&Command::Session(SessionWrite::End { id: A, is_expired: false }))),
+        Loss::FailedCheck => drop(log.report("n2", "http", CheckStatus::Critical)),
+        Loss::RemovedHost => drop(log.apply(&Command::Catalog(CatalogWrite::Deregister(host)))),
+        Loss::Restore => restore_nothing(&log),
+        Loss::DeletedKey => drop(log.apply(&Command::Kv(KvWrite::Delete { key: b"a/k" }))),
+        Loss::DeletedTree => drop(log.apply(&Command::Kv(KvWrite::DeleteTree { prefix: b"a/" }))),
+    }
+    log
+}
+
+/// Returns after how many seconds session B gets the key.
+fn seconds_until_free(log: &Log) -> u64 {
+    let lost_at_ms = log.now_ms.get();
+    let is_free_at = |now_ms| {
+        log.now_ms.set(now_ms);
+        log.lock("a/k", B) == Outcome::Written(true)
+    };
+    for seconds in [0, 15, 24, 30, 48, 200] {
+        assert!(seconds == 0 || !is_free_at(lost_at_ms + seconds * 1_000 - 1), "free before {seconds} s");
+        if is_free_at(lost_at_ms + seconds * 1_000) {
+            return seconds;
+        }
+    }
+    panic!("the key is never free");
+}
+
+fn release(session: [u8; 16]) -> LockWrite<'static> {
+    LockWrite { acquire: false, key: b"a/k", value: b"late", flags: 0, session }
+}
+
+#[test]
+fn a_lost_key_is_free_when_its_holder_must_have_stopped() {
+    let deleting_lease = Session { behavior: SessionBehavior::Delete, ..lease() };
+    let default = Session { ttl_ms: TTL_MS, lock_delay_ns: LOCK_DELAY_DEFAULT_NS, ..Session::default() };
+    let without_ttl = Session { ttl_ms: 0, ..default.clone() };
+    let without_delay = Session { lock_delay_ns: 0, ..default.clone() };
+    let of_1_1_0 = Session { ttl_ms: 10_000, lock_delay_ns: 24_000_000_000, ..Session::default() };
+    let (old, new) = (VERSION_OF_KEY_SWITCH, VERSION_OF_SAFE_DEFAULTS);
+    for (about, version, holder, flags, expected) in [
+        ("a lease", new, &lease(), 0, [0, 200, 200, 200, 200, 200, 200]),
+        ("a lease that deletes", new, &deleting_lease, 0, [0, 200, 200, 200, 200, 200, 200]),
+        ("the default lock delay", new, &default, 0, [15, 15, 200, 200, 200, 0, 0]),
+        ("the same before version 8", old, &default, 0, [15, 15, 15, 30, 30, 0, 0]),
+        ("no TTL", new, &without_ttl, 0, [15, 15, 15, 30, 30, 0, 0]),
+        ("a chosen lock delay", new, &without_delay, 0, [0; 7]),
+        ("konsulctl 1.1.0", new, &of_1_1_0, CONSUL_LOCK_FLAGS, [24, 24, 24, 48, 48, 24, 24]),
+        ("the same before version 8", old, &of_1_1_0, CONSUL_LOCK_FLAGS, [24, 24, 24, 48, 48, 0, 0]),
+    ] {
+        assert_eq!(
+            LOSSES.map(|loss| seconds_until_free(&after_loss(version, holder, flags, loss))),
+            expected,
+            "{about}"
+        );
+    }
+}
+
+#[test]
+fn only_a_release_by_the_former_holder_lifts_a_block_and_it_writes_nothing() {
+    for loss in LOSSES.into_iter().skip(1) {
+        let log = after_loss(VERSION_OF_SAFE_DEFAULTS, &lease(), 0, loss);
+        let blocked_count = |session| log.view().blocked_keys(log.now_ms.get(), session, 9).unwrap().len();
+        assert_eq!([None, Some(A), Some(B)].map(blocked_count), [1, 1, 0], "{loss:?}");
+        assert_eq!(log.apply(&Command::Lock(release(B))).0, Outcome::Written(false));
+        let (in_transaction, _) = log.apply(&Command::Txn(vec![TxnOp::Lock(release(A))]));
+        assert!(matches!(in_transaction, Outcome::Txn(Err(_))), "{loss:?}");
+        assert_eq!(log.lock("a/k", B), Outcome::Written(false), "{loss:?}");
+
+        let (outcome, changes) = log.apply(&Command::Lock(release(A)));
+        assert!(outcome == Outcome::Written(false) && changes.keys.is_empty(), "{loss:?}");
+        assert_eq!((blocked_count(None), seconds_until_free(&log)), (0, 0), "{loss:?}");
+        log.apply(&Command::Lock(release(A)));
+        assert_eq!(log.holder("a/k").unwrap().0, Some(B), "a repeated release leaves the next holder alone");
+    }
+}
+
+#[test]
+fn a_release_does_not_shorten_a_lock_delay() {
+    let holder = Session { ttl_ms: TTL_MS, lock_delay_ns: 24_000_000_000, ..Session::default() };
+    let log = after_loss(VERSION_OF_SAFE_DEFAULTS, &holder, 0, Loss::Destroy);
+    log.apply(&Command::Lock(release(A)));
+    assert_eq!(seconds_until_free(&log), 24);
+}
+
+#[test]
+fn the_block_of_a_deleted_key_outlasts_its_session_a_new_value_and_a_restore() {
+    let log = after_loss(VERSION_OF_SAFE_DEFAULTS, &lease(), 0, Loss::DeletedKey);
+    log.apply(&Command::Kv(KvWrite::Set { key: b"a/k", value: b"new", flags: 0 }));
+    log.apply(&Command::Session(SessionWrite::End { id: A, is_expired: false }));
+    restore_nothing(&log);
+    assert_eq!(seconds_until_free(&log), 200);
+}
+
+#[test]
+fn a_holder_may_lock_its_deleted_key_again_and_its_release_then_frees_it() {
+    let log = after_loss(VERSION_OF_SAFE_DEFAULTS, &lease(), 0, Loss::DeletedTree);
+    assert_eq!(log.lock("a/k", A), Outcome::Written(true));
+    assert_eq!(log.apply(&Command::Lock(release(A))).0, Outcome::Written(true));
+    assert_eq!(seconds_until_free(&log), 0);
+}
+
+#[test]
+fn a_transaction_that_deletes_a_held_key_cannot_lock_it_for_another_session() {
+    let log = after_loss(VERSION_OF_SAFE_DEFAULTS, &lease(), 0, Loss::DeletedKey);
+    log.lock("a/k", A);
+    let take = TxnOp::Lock(LockWrite { acquire: true, ..release(B) });
+    let (outcome, _) = log.apply(&Command::Txn(vec![TxnOp::Write(KvWrite::Delete { key: b"a/k" }), take]));
+    assert!(matches!(outcome, Outcome::Txn(Err(_))), "{outcome:?}");
+    assert_eq!(log.holder("a/k").unwrap().0, Some(A));
+    assert_eq!(log.view().blocked_keys(log.now_ms.get(), None, 9).unwrap(), []);
 }

@@ -4,7 +4,7 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, Route, RouteBuilder};
 use crate::http::routes::session::id;
-use konsul_api::session::{HeldLock, SessionPage, SessionStatus};
+use konsul_api::session::{BlockedKey, HeldLock, SessionPage, SessionStatus};
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
 use konsul_state::{Session, StateError, View};
@@ -31,6 +31,8 @@ const SESSIONS_PER_PAGE_MAX: usize = 1_000;
 const LOCKS_PER_SESSION_MAX: usize = 100;
 /// A page also ends after this many locks.
 const LOCKS_PER_PAGE_MAX: usize = 5_000;
+/// The most blocked keys that are listed.
+const BLOCKED_KEYS_MAX: usize = 1_000;
 
 async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
@@ -42,11 +44,16 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         Some(id) => SessionPage { sessions: find_session(&view, id)?, ..SessionPage::default() },
         None => read_page(&view, after, node.as_deref())?,
     };
+    if after.is_none() && node.is_none() {
+        let cluster_ms = context.cluster.consensus.state().cluster_clock().now().cluster_ms;
+        page.blocked = view.blocked_keys(cluster_ms, id, BLOCKED_KEYS_MAX)?.iter().map(describe_block).collect();
+    }
     drop(view);
     let guard = context.acl_guard(request)?;
-    for lock in page.sessions.iter_mut().flat_map(|session| &mut session.locks) {
-        if !guard.may_see_key(lock.key.as_bytes()) {
-            HIDDEN_KEY_PLACEHOLDER.clone_into(&mut lock.key);
+    let held = page.sessions.iter_mut().flat_map(|session| &mut session.locks).map(|lock| &mut lock.key);
+    for key in held.chain(page.blocked.iter_mut().map(|block| &mut block.key)) {
+        if !guard.may_see_key(key.as_bytes()) {
+            HIDDEN_KEY_PLACEHOLDER.clone_into(key);
         }
     }
     // Without a leader, no session expires and none is renewed.
@@ -96,6 +103,14 @@ fn read_page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result
         page.sessions.push(status);
     }
     Ok(page)
+}
+
+fn describe_block(block: &konsul_state::BlockedKey<'_>) -> BlockedKey {
+    BlockedKey {
+        key: String::from_utf8_lossy(block.key).into_owned(),
+        session: id::to_text(block.session),
+        ends_in_ms: block.left_ms,
+    }
 }
 
 fn describe_session(view: &View, session: &Session<'_>) -> Result<SessionStatus, StateError> {

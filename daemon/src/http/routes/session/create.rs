@@ -5,11 +5,11 @@ use crate::go_format::json::{Kind, Value};
 use crate::go_format::object::{
     self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, read_default_scope_name,
 };
-use konsul_state::{SERF_HEALTH, Session, SessionBehavior, SessionCreator};
+use konsul_state::{LOCK_DELAY_DEFAULT_NS, SERF_HEALTH, Session, SessionBehavior, SessionCreator};
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
-const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * NANOS_PER_SECOND);
+const LOCK_DELAY_DEFAULT: Nanos = Nanos(LOCK_DELAY_DEFAULT_NS.cast_signed());
 /// A numeric lock delay is in seconds up to this value, and in nanoseconds beyond it.
 const LOCK_DELAY_AS_NANOS_MIN: i64 = 1_000;
 const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -23,6 +23,7 @@ pub(super) struct NewSession {
     lock_delay: Nanos,
     behavior: String,
     ttl: String,
+    is_lease: bool,
     checks: Vec<String>,
     node_checks: Vec<String>,
     service_checks: Option<Vec<ServiceCheck>>,
@@ -42,6 +43,7 @@ impl Default for NewSession {
             lock_delay: LOCK_DELAY_DEFAULT,
             behavior: SessionBehavior::Release.api_name().to_owned(),
             ttl: String::new(),
+            is_lease: false,
             checks: vec![SERF_HEALTH.to_owned()],
             node_checks: vec![SERF_HEALTH.to_owned()],
             service_checks: None,
@@ -64,6 +66,8 @@ impl Object<'_> for NewSession {
         list.schema_only_enum_field("Behavior", &mut self.behavior, &["release", "delete"], about);
         let about = "The time after its end for which no session can lock these keys. Default: 15s; at most 60s.";
         list.field_with_reader::<Nanos, _>("LockDelay", &mut self.lock_delay, parse_lock_delay, about);
+        let about = "Each lock ends only by its release, or twice the TTL after the last renewal. Needs a `TTL`, and replaces `LockDelay`.";
+        list.field("Lease", &mut self.is_lease, about);
         let about = "The session ends if one of these checks of the host is critical. Default: `serfHealth`.";
         list.field("NodeChecks", &mut self.node_checks, about);
         list.field("ServiceChecks", &mut self.service_checks, "The same for checks of services on the host.");
@@ -123,22 +127,40 @@ impl NewSession {
             "delete" => SessionBehavior::Delete,
             other => return Err(format!("Invalid Behavior setting '{other}'")),
         };
+        let ttl_ms = parse_ttl_ms(&self.ttl, ttl_min)?;
         let of_services = self.service_checks.as_ref();
         Ok(Session {
             id,
             name: &self.name,
             node: self.node(),
-            // A negative delay has no effect.
-            lock_delay_ns: u64::try_from(self.lock_delay.0).unwrap_or(0),
+            lock_delay_ns: self.lock_delay_ns(ttl_ms)?,
             behavior,
             ttl: &self.ttl,
-            ttl_ms: parse_ttl_ms(&self.ttl, ttl_min)?,
+            ttl_ms,
             checks: borrow_strings(&self.checks),
             node_checks: borrow_strings(&self.node_checks),
             creator: SessionCreator::Unknown,
+            is_lease: self.is_lease,
             service_checks: of_services
                 .map(|all| all.iter().map(|check| (check.id.as_str(), check.namespace.as_str())).collect()),
         })
+    }
+
+    /// Returns the lock delay. That of a lease shows clients for how long an early end blocks its keys.
+    fn lock_delay_ns(&self, ttl_ms: u64) -> Result<u64, String> {
+        if !self.is_lease {
+            // A negative delay has no effect.
+            return Ok(u64::try_from(self.lock_delay.0).unwrap_or(0));
+        }
+        if ttl_ms == 0 {
+            return Err("A session with Lease needs a TTL".to_owned());
+        }
+        if self.lock_delay != LOCK_DELAY_DEFAULT {
+            return Err(
+                "A session with Lease takes no LockDelay, because its TTL decides when a lock is free".to_owned()
+            );
+        }
+        Ok(2 * ttl_ms * 1_000_000)
     }
 }
 
@@ -242,6 +264,11 @@ mod tests {
             (r#"{"TTL":"abc"}"#, "Session TTL 'abc' invalid: time: invalid duration \"abc\""),
             (r#"{"Behavior":"bogus"}"#, "Invalid Behavior setting 'bogus'"),
             (r#"{"Node":""}"#, "Must provide Node"),
+            (r#"{"Lease":true}"#, "A session with Lease needs a TTL"),
+            (
+                r#"{"Lease":true,"TTL":"10s","LockDelay":"0s"}"#,
+                "A session with Lease takes no LockDelay, because its TTL decides when a lock is free",
+            ),
         ];
         for (body, expected) in table {
             assert_eq!(error_text(body), expected, "{body}");

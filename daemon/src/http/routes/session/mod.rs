@@ -18,7 +18,7 @@ use crate::http::routes::catalog::own_node;
 use crate::raft::Consistency;
 use create::NewSession;
 use konsul_api::session::{Session, SessionCreated};
-use konsul_state::{Level, Resource, SessionWrite, View};
+use konsul_state::{Level, Resource, SessionWrite, VERSION_OF_SAFE_DEFAULTS, View};
 use query::SessionLookup;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -101,6 +101,10 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     let wanted = NewSession::parse(&body, request.node_name)?;
     let session =
         wanted.validate(id.into_bytes(), context.cluster.session_ttl_min).map_err(ApiError::refused_with_500)?;
+    if session.is_lease {
+        let consensus = &context.cluster.consensus;
+        consensus.require_cluster_version(VERSION_OF_SAFE_DEFAULTS).map_err(ApiError::conflict_if_refused)?;
+    }
     if wanted.node().eq_ignore_ascii_case(request.node_name) {
         own_node::wait_until_registered(context, request.node_name).await?;
     }

@@ -89,6 +89,7 @@ pub(super) fn to_api(row: &Row<konsul_state::Session<'_>>) -> Session {
         node_checks: owned(&session.node_checks),
         service_checks: session.service_checks.as_ref().map(|checks| checks.iter().map(of_service).collect()),
         checks: owned(&session.checks),
+        lease: session.is_lease,
         create_index: row.create_index.get(),
         modify_index: row.modify_index.get(),
     }
