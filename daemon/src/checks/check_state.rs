@@ -52,6 +52,8 @@ pub(super) struct CheckState {
     client_result_signal: Notify,
     /// Wakes the task of the check after a client has registered it again.
     registration_signal: Notify,
+    /// Wakes the task of the check after a unit of its service has started.
+    unit_start_signal: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
     has_pre_reboot_status: AtomicBool,
 }
@@ -78,7 +80,8 @@ fn changes_unit_state(stored: &str, new: &str) -> bool {
     match (UnitState::of(stored), UnitState::of(new)) {
         // The crash says more than the next attempt to start, and a unit may alternate between both for days.
         (Some(UnitState::Crashed), None) => false,
-        (_, Some(UnitState::Failed)) => stored != new,
+        // Other hosts also read the key of a holder.
+        (_, Some(UnitState::Active | UnitState::Standby | UnitState::Failed)) => stored != new,
         (before, now) => before != now,
     }
 }
@@ -104,6 +107,7 @@ impl CheckState {
             succeeded_at: Mutex::new(None),
             client_result_signal: Notify::new(),
             registration_signal: Notify::new(),
+            unit_start_signal: Notify::new(),
             has_pre_reboot_status: AtomicBool::new(false),
         };
         state.set_newest_result(&result_from_row(row));
@@ -155,6 +159,22 @@ impl CheckState {
     /// Returns when a client has registered the check since the previous call returned. Only the task of the check may call this.
     pub(super) async fn wait_for_registration(&self) {
         self.registration_signal.notified().await;
+    }
+
+    /// Requests probes if the check is critical, because that result is from before the start of its service's unit.
+    pub(super) fn record_unit_start(&self) {
+        if self.is_critical() {
+            self.unit_start_signal.notify_one();
+        }
+    }
+
+    /// Returns when a unit of the service has started since the previous call returned. Only the task of the check may call this.
+    pub(super) async fn wait_for_unit_start(&self) {
+        self.unit_start_signal.notified().await;
+    }
+
+    pub(super) fn is_critical(&self) -> bool {
+        lock(&self.newest_result).status == CheckStatus::Critical
     }
 
     /// Records a probe or a report, even one that a threshold keeps from changing the status.

@@ -170,7 +170,7 @@ struct HostChecksState {
     host_registration_timeout: Duration,
     reload: ReloadRequester,
     /// Checks that this host runs, by id.
-    state_by_check_id: Mutex<HashMap<String, Arc<CheckState>>>,
+    state_by_check_id: Arc<Mutex<HashMap<String, Arc<CheckState>>>>,
     /// Registrations share it, and the deregistration of a critical service holds it alone. Otherwise that could undo a registration.
     registration_lock: RwLock<()>,
     refresh_requests: mpsc::Sender<RefreshRequest>,
@@ -221,7 +221,7 @@ impl HostChecks {
         let (definitions, _) = watch::channel(None);
         let host_catalog = HostCatalog { catalog, node: node.into() };
         let resources = ProbeResources::new(host_catalog.clone(), metrics.clone(), config.tls.clone());
-        let state_by_check_id = Mutex::default();
+        let state_by_check_id = Arc::clone(&resources.check_states);
         let deadlines = TtlDeadlines::read(deadlines_path);
         let shared = HostChecksState {
             host_catalog,

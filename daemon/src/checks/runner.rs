@@ -9,11 +9,13 @@ use super::probe::{self, CheckResult, SystemdClient};
 use crate::metrics::AgentMetrics;
 use crate::tls::CheckTls;
 use futures_util::future::BoxFuture;
+use konsul_api::sync::lock;
 use konsul_state::CheckStatus;
 use rand::RngExt as _;
 use rustix::process::{Resource, getrlimit};
+use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
@@ -33,6 +35,9 @@ const UNIT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Each check runs its first probe within this time, also after a start: its service may have failed while the node was off.
 const FIRST_PROBE_DELAY_MAX: Duration = Duration::from_secs(1);
+/// After a unit of its service has started, a critical check is probed at this interval, for at most this time.
+const STARTUP_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const STARTUP_TIME_MAX: Duration = Duration::from_secs(120);
 /// While the host cannot run the probe, a check keeps its status for this time: the failure says nothing about the service.
 const EXHAUSTION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Minimum time between two reads of an aliased service, and of one that does not exist.
@@ -44,6 +49,8 @@ const ABSENT_ALIAS_READ_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct ProbeResources {
     pub(super) host_catalog: HostCatalog,
     pub(super) metrics: AgentMetrics,
+    /// The checks that this host runs for itself, by id in lower case.
+    pub(super) check_states: Arc<Mutex<HashMap<String, Arc<CheckState>>>>,
     script_permits: Arc<Semaphore>,
     socket_permits: Arc<Semaphore>,
     systemd: Arc<SystemdClient>,
@@ -65,6 +72,7 @@ impl ProbeResources {
         ProbeResources {
             host_catalog,
             metrics,
+            check_states: Arc::default(),
             script_permits: Arc::new(Semaphore::new(CONCURRENT_SCRIPTS_MAX)),
             socket_permits,
             systemd: Arc::default(),
@@ -75,6 +83,19 @@ impl ProbeResources {
     /// Returns the semaphore for a probe. Network probes use little processor time, so only programs have a low limit.
     fn permits(&self, probe: &Probe) -> &Semaphore {
         if let Probe::Script { .. } = probe { &self.script_permits } else { &self.socket_permits }
+    }
+
+    /// Has the other checks of a service probed, if this result of its unit's check shows a start.
+    fn detect_unit_start(&self, of_unit: &CheckState, status: CheckStatus) {
+        let service_id = of_unit.service_id();
+        if service_id.is_empty() || status != CheckStatus::Passing || of_unit.newest_result().status == status {
+            return;
+        }
+        for state in lock(&self.check_states).values() {
+            if state.id() != of_unit.id() && state.service_id().eq_ignore_ascii_case(service_id) {
+                state.record_unit_start();
+            }
+        }
     }
 
     async fn report(&self, state: &CheckState, result: CheckResult) {
@@ -131,8 +152,9 @@ pub(super) fn run_check(task: CheckRunner) -> BoxFuture<'static, ()> {
     }
 }
 
-/// Runs a check whose service is probed at an interval. Each round waits for its time or for a new registration, probes, and reports the
-/// status if the thresholds allow it. While this host cannot run the probe, the check keeps its status for a grace period.
+/// Runs a check whose service is probed at an interval. Each round waits for its time, a new registration or the start of a unit, probes,
+/// and reports the status if the thresholds allow it. While this host cannot run the probe, the check keeps its status for a grace
+/// period.
 async fn run_interval_check(task: CheckRunner) {
     let CheckRunner { resources, state, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_POLL_INTERVAL } else { job.interval };
@@ -144,8 +166,13 @@ async fn run_interval_check(task: CheckRunner) {
     let mut has_logged_hindrance = false;
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
+    let mut startup_end = Instant::now();
     loop {
         tokio::select! {
+            () = state.wait_for_unit_start() => {
+                next_probe = Instant::now();
+                startup_end = next_probe + STARTUP_TIME_MAX;
+            }
             () = state.write_results_until(&resources.host_catalog, next_probe) => {}
             () = state.wait_for_registration() => {
                 next_probe = Instant::now();
@@ -182,7 +209,18 @@ async fn run_interval_check(task: CheckRunner) {
         last_result_at = Instant::now();
         has_logged_hindrance = false;
         state.record_attempt(result.status, begun);
-        if let Some(status) = counter.record_result(result.status) {
+        let new_status = counter.record_result(result.status);
+        if new_status.map_or_else(|| state.is_critical(), |status| status == CheckStatus::Critical) {
+            if Instant::now() < startup_end {
+                next_probe = next_probe.min(Instant::now() + STARTUP_PROBE_INTERVAL);
+            }
+        } else {
+            startup_end = Instant::now();
+        }
+        if let Some(status) = new_status {
+            if let Probe::Unit { .. } = job.probe {
+                resources.detect_unit_start(state, status);
+            }
             // Without a leader a report blocks. It must not delay the next probe; `write_results_until` writes the result later.
             let reported = resources.report(state, CheckResult { status, ..result });
             let _elapsed = tokio::time::timeout_at(next_probe, reported).await;
@@ -241,6 +279,7 @@ async fn follow_until_disconnect(
     loop {
         let result = watched.status().await?;
         *known_at = Some(Instant::now());
+        resources.detect_unit_start(state, result.status);
         let change_during_report = tokio::select! {
             () = resources.report(state, result) => None,
             // Without a leader the report blocks. A change in the meantime replaces it with a newer one.
