@@ -348,13 +348,14 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   on 1 konsulctl services deregister lone
 }
 
-@test "with NotifyAccess=all, the command under a lock decides when its unit is ready" {
-  start_locked() {
-    on 1 systemd-run --collect --service-type=notify --property="NotifyAccess=$1" konsulctl lock "ready/$2" -- "${@:2}"
-  }
-  ! start_locked all true || false
-  start_locked all systemd-notify --ready
-  start_locked main true
+@test "a check with a long interval is probed until it passes when its unit starts" {
+  on 1 curl --fail --silent --unix-socket /run/konsul/admin.sock --request PUT http://localhost/v1/agent/service/register \
+    --data '{"Name": "late", "Checks": [{"Unit": "late.service"}, {"TCP": "127.0.0.1:9099", "Interval": "1h"}]}'
+  wait_until "its first probe has failed" 30 eval 'on 1 konsulctl services late --json | grep --ignore-case refused'
+  on 1 systemd-run --unit=late sh -c 'sleep 3; exec systemd-socket-activate --accept --listen=127.0.0.1:9099 true'
+  wait_until "the instance passes" 60 passes_on late n1
+  on 1 konsulctl services deregister late
+  on 1 systemctl stop late
 }
 
 @test "the standby takes over after a stop, and a service without an active instance is a problem" {
