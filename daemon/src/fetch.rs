@@ -32,9 +32,10 @@ pub struct Request {
 }
 
 impl Request {
-    /// Returns a `GET` request without headers and body.
+    /// Returns a `GET` request. It has a `User-Agent`, because firewalls such as AWS WAF block requests without one.
     pub fn get(url: &str) -> Request {
-        Request { method: "GET", url: url.to_owned(), headers: Vec::new(), body: Bytes::new() }
+        let user_agent = ("User-Agent".to_owned(), concat!("konsuld/", env!("CARGO_PKG_VERSION")).to_owned());
+        Request { method: "GET", url: url.to_owned(), headers: vec![user_agent], body: Bytes::new() }
     }
 }
 

@@ -8,4 +8,4 @@ mod host_names;
 mod web_proxy;
 
 pub use connect::{ConnectError, connect, connect_after, connect_to_peer};
-pub use web_proxy::{InvalidProxy, RequestForm, WebProxy, connect_to_url};
+pub use web_proxy::{InvalidProxy, ProxyRefusal, RequestForm, WebProxy, connect_to_url};
