@@ -1,9 +1,12 @@
 //! Checks certificate signing requests. Only the key is used, after the request has proven that the client holds its private half.
-//! Names, uses and dates in the request are ignored, because the CA knows from elsewhere who the certificate is for.
+//! Names, uses and dates in the request are ignored, because the CA knows from elsewhere who the certificate is for. A member may
+//! ask for the full name of its host, which only that host knows.
 
 use rcgen::{PKCS_ECDSA_P256_SHA256, PublicKeyData, SubjectPublicKeyInfo};
+use rustls::pki_types::DnsName;
 use sha2::{Digest as _, Sha256};
 use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 /// Longest request. One for a P-256 key has about 250 bytes.
@@ -56,6 +59,15 @@ impl VerifiedCsrKey {
     }
 }
 
+/// Returns the first name in a request, if it is a plain host name with a domain.
+pub fn requested_host_name(csr: &[u8]) -> Option<String> {
+    let (_, request) = X509CertificationRequest::from_der(csr).ok()?;
+    let ParsedExtension::SubjectAlternativeName(names) = request.requested_extensions()?.next()? else { return None };
+    let GeneralName::DNSName(name) = names.general_names.first()? else { return None };
+    let is_host_name = name.contains('.') && DnsName::try_from(*name).is_ok();
+    is_host_name.then(|| (*name).to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,6 +75,18 @@ mod tests {
 
     fn csr(key: &KeyPair) -> Vec<u8> {
         CertificateParams::default().serialize_request(key).unwrap().der().to_vec()
+    }
+
+    #[test]
+    fn only_a_plain_host_name_with_a_domain_can_be_requested() {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        assert_eq!(requested_host_name(&csr(&key)), None);
+        for (name, is_granted) in
+            [("n1.example.net", true), ("n2", false), ("*.example.net", false), ("10.0.0.1", false)]
+        {
+            let request = crate::cluster::ca::csr_with_host_name(&key, Some(name)).unwrap();
+            assert_eq!(requested_host_name(&request).as_deref(), is_granted.then_some(name));
+        }
     }
 
     #[test]

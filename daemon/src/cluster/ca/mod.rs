@@ -7,7 +7,7 @@ mod csr;
 mod record;
 mod sealing;
 
-pub use csr::{CsrError, VerifiedCsrKey};
+pub use csr::{CsrError, VerifiedCsrKey, requested_host_name};
 pub use record::{CA_RECORD_KEY, CROSS_CERTS_KEY, CaGeneration, CaRecord, CrossCert, RotationError, RotationStage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
@@ -212,7 +212,13 @@ pub fn spki_sha256(key: &KeyPair) -> [u8; 32] {
 
 /// Returns a request for a certificate of this key (DER).
 pub fn csr_for(key: &KeyPair) -> Result<Vec<u8>, CaError> {
+    csr_with_host_name(key, None)
+}
+
+/// Returns a request that also asks for a name of the host. Earlier versions ignore the name.
+pub fn csr_with_host_name(key: &KeyPair, host_name: Option<&str>) -> Result<Vec<u8>, CaError> {
     let mut params = CertificateParams::default();
+    params.subject_alt_names.extend(host_name.and_then(host_alt_name));
     // This name is ignored: the CA knows who it signs for.
     params.distinguished_name.push(DnType::CommonName, "konsul");
     let csr = params.serialize_request(key).map_err(crypto_error("write a certificate signing request"))?;

@@ -195,8 +195,12 @@ impl ClusterCa {
         let member = MemberId { cluster_id: self.cluster_id(), node_id };
         let term = IssueTimeAndLifetime { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         // Nothing is known yet about a node that is about to become a member. It will request another certificate.
-        let extra_host_names =
-            self.inner.consensus.member(node_id).map(|peer| host_names_of(&peer.info)).unwrap_or_default();
+        let mut extra_host_names = Vec::new();
+        if let Some(peer) = self.inner.consensus.member(node_id) {
+            extra_host_names = host_names_of(&peer.info);
+            // A member chooses its addresses anyway, so this name gives it nothing new.
+            extra_host_names.extend(crate::cluster::ca::requested_host_name(csr));
+        }
         let certificate = ca.issue(csr, &Subject { member, name: name.to_owned(), extra_host_names }, term)?;
         tracing::info!(node = node_id, name, authority = record.active().number, "certificate signed");
         Ok(SignedChain { chain: vec![certificate], roots: record.roots(), cross_certs: record.cross_cert_chain() })

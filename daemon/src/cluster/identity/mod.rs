@@ -25,6 +25,7 @@ mod cluster_ca;
 mod compromised_ca;
 mod file_watch;
 mod files;
+mod full_name;
 mod https_files;
 mod join_setup;
 mod message;

@@ -8,6 +8,7 @@
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, host_names_of};
 use super::compromised_ca::withhold_cross_certs;
 use super::files::{IdentityError, IdentityFiles};
+use super::full_name;
 use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
 use super::validity::{CA_WARNING_PERIOD_MS, issued_expiry};
@@ -18,8 +19,10 @@ use crate::storage::Identity;
 use crate::telemetry::{chain, events};
 use crate::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
 use rand::RngExt;
+use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -68,6 +71,9 @@ pub struct CertificateRenewer {
     last_logged: Option<String>,
     /// The hosts for which a certificate was last requested.
     last_requested_host_names: Vec<String>,
+    /// The leader at that time. One of an earlier version leaves out the full name, so its successor is asked again.
+    last_asked_leader: Option<u64>,
+    full_name: watch::Sender<Option<String>>,
 }
 
 impl CertificateRenewer {
@@ -81,6 +87,8 @@ impl CertificateRenewer {
             retry_at: Instant::now(),
             last_logged: None,
             last_requested_host_names: Vec::new(),
+            last_asked_leader: None,
+            full_name: watch::Sender::new(None),
         };
         // The first poll reports an error.
         if let Ok(Some(stored)) = renewer.ca.read_record() {
@@ -91,6 +99,14 @@ impl CertificateRenewer {
 
     /// Checks the identity at intervals, and renews what is due, until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
+        let lookups = full_name::look_up_periodically(self.full_name.clone());
+        tokio::select! {
+            never = lookups => match never {},
+            () = self.poll_until(stop) => {}
+        }
+    }
+
+    async fn poll_until(&mut self, stop: CancellationToken) {
         let usual_interval = (self.ca.cert_lifetime() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let start = Instant::now();
         while !stop.is_cancelled() {
@@ -315,17 +331,26 @@ impl CertificateRenewer {
         let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
-        let hosts = host_names_of(&member.info);
+        let mut hosts = host_names_of(&member.info);
+        hosts.extend(self.full_name.borrow().clone());
+        let leader = consensus.leader().map(|leader| leader.id);
         let has_all_hosts = hosts.iter().all(|host| own.hosts.contains(host));
-        if has_all_hosts || hosts == self.last_requested_host_names {
+        if has_all_hosts || (hosts == self.last_requested_host_names && leader == self.last_asked_leader) {
             return false;
         }
         self.last_requested_host_names = hosts;
+        self.last_asked_leader = leader;
         true
     }
 
+    fn new_csr(&self) -> Result<(KeyPair, Vec<u8>), RenewError> {
+        let key = ca::new_key().map_err(RenewError::CreateCsr)?;
+        let csr = ca::csr_with_host_name(&key, self.full_name.borrow().as_deref()).map_err(RenewError::CreateCsr)?;
+        Ok((key, csr))
+    }
+
     async fn renew(&self, record: &CaRecord) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
+        let (key, csr) = self.new_csr()?;
         match self.ca.call_leader(&CaRequest::RenewCertificate { csr }).await {
             Ok(CaResponse::Signed(signed)) => self.install(signed, key.into(), record),
             Ok(_other) => Err(RenewError::WrongCertificate),
@@ -334,7 +359,7 @@ impl CertificateRenewer {
     }
 
     fn issue_own_certificate(&self, record: &CaRecord) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
+        let (key, csr) = self.new_csr()?;
         let identity = self.ca.consensus().identity();
         let signed = self.ca.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
         self.install(signed, key.into(), record)
