@@ -36,6 +36,17 @@ This package has the daemon konsuld, the command line konsulctl, and units
 that have systemd hold the sockets, so that neither a restart nor an upgrade
 refuses a connection.
 
+# Both packages own the same files, which rpm allows for equal versions.
+%package -n konsulctl
+Summary:        Command line of Konsul, without the daemon
+Group:          Applications/Databases
+Recommends:     ca-certificates
+
+%description -n konsulctl
+This package has only the command line konsulctl, for computers that use a
+cluster from outside. It starts no service, and opens no port. Servers and
+agents need the package konsul instead, which contains the same program.
+
 %package debuginfo
 Summary:        Debug symbols of konsul
 Group:          Development/Debug
@@ -150,6 +161,14 @@ exit 0
 %{_mandir}/man1/konsulctl*.1.gz
 %{_mandir}/man5/konsul.toml.5.gz
 %{_mandir}/man8/konsul*.8.gz
+
+%files -n konsulctl
+%license %{_datadir}/licenses/konsul
+/usr/bin/konsulctl
+%{_datadir}/bash-completion/completions/konsulctl
+%{_datadir}/zsh/site-functions/_konsulctl
+%{_datadir}/fish/vendor_completions.d/konsulctl.fish
+%{_mandir}/man1/konsulctl*.1.gz
 
 %files debuginfo
 /usr/lib/debug/usr/bin/*.debug
