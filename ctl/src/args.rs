@@ -14,7 +14,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Access and certificates", &["acl", "tenant", "client", "ca", "tls"]),
     ("Query one server", &["health", "metrics", "agent", "openapi", "ui"]),
-    ("For scripts and tools", &["txn", "batch", "operator", "bench", "completion", "man"]),
+    ("For scripts and tools", &["txn", "batch", "prometheus", "operator", "bench", "completion", "man"]),
 ];
 
 /// The commands whose requests cross links, and that therefore have `--datacenter`.
@@ -56,6 +56,9 @@ Environment:
   KONSUL_CACERT, CONSUL_CACERT         PEM file with the CA certificates for https:// servers [default: the system trust store]
   KONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN   access token; KONSUL_HTTP_TOKEN_FILE names a file with it
   KONSUL_CLIENT_CERT, KONSUL_CLIENT_KEY   client certificate and key; also with the prefix CONSUL_
+
+Files:
+  ~/.config/konsul/config.toml   servers, CA and token, if no address is given; see `acl token create --profile`
 
 Exit codes:
   0 success, 1 failure, 2 usage error, 10 the cluster has no leader. Backups, upgrades and recoveries also use 3 \

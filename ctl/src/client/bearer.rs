@@ -1,6 +1,7 @@
 //! The access token of every request. It comes from the environment or a file, never from an argument: every user of a host can read the
 //! arguments of a process.
 
+use super::{profile, server::ServerAddress};
 use crate::{client::tls, exit::usage_error, file};
 use hyper::header::HeaderValue;
 use konsul_api::{headers::ADMINISTRATOR_SCHEME, sync::lock};
@@ -23,6 +24,15 @@ pub(crate) fn token() -> Result<Option<HeaderValue>, String> {
         Some(replacement) => Ok(Some(replacement)),
         None => CACHED_TOKEN.get_or_init(load_token).clone(),
     }
+}
+
+/// Returns the token for a request to this server. That of a profile is only for the servers of the profile.
+pub(super) fn token_for(server: &ServerAddress) -> Option<HeaderValue> {
+    let is_of_environment =
+        [TOKEN_VARIABLES, TOKEN_FILE_VARIABLES].iter().any(|names| tls::first_set_variable(names).is_some());
+    let is_for_others =
+        !is_of_environment && profile::active().is_some_and(|profile| !profile.servers.contains(server));
+    if is_for_others { None } else { token().ok().flatten() }
 }
 
 /// Names the file in which [`reread`] looks for a newer token.
@@ -48,7 +58,10 @@ pub(super) fn describe_token() -> String {
     match (tls::first_set_variable(&TOKEN_VARIABLES), tls::first_set_variable(&TOKEN_FILE_VARIABLES)) {
         (Some((name, _)), _) => format!("the token of {name}"),
         (None, Some((name, path))) => format!("the token in {path} ({name})"),
-        (None, None) => "the token".to_owned(),
+        (None, None) => match profile::active() {
+            Some(profile) => format!("the token in {}", profile.path.display()),
+            None => "the token".to_owned(),
+        },
     }
 }
 
@@ -58,6 +71,8 @@ fn load_token() -> Result<Option<HeaderValue>, String> {
     } else if let Some((name, path)) = tls::first_set_variable(&TOKEN_FILE_VARIABLES) {
         let text = file::read_any_encoding(path.as_ref()).map_err(|error| format!("{name}: read {path}: {error}"))?;
         (name, text)
+    } else if let Some(profile) = profile::active().filter(|profile| !profile.content.token.is_empty()) {
+        (profile::USUAL_PATH, profile.content.token.clone())
     } else {
         return Ok(None);
     };

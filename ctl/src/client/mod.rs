@@ -7,6 +7,7 @@ pub(crate) mod bearer;
 pub(crate) mod connection;
 mod error;
 pub(crate) mod path;
+pub(crate) mod profile;
 mod response;
 pub(crate) mod server;
 pub(crate) mod tls;
@@ -530,7 +531,7 @@ async fn build_http_request(
         .header(header::HOST, server.authority())
         .header(header::USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")));
     // An invalid token was already reported when the program started.
-    if let Some(token) = client.token_override.clone().or_else(|| bearer::token().ok().flatten()) {
+    if let Some(token) = client.token_override.clone().or_else(|| bearer::token_for(server)) {
         builder = builder.header(headers::TOKEN, token);
     }
     if let ServerAddress::Unix(_) = server

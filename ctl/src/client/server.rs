@@ -1,7 +1,7 @@
 //! Addresses of servers: `http://host:port`, `https://host:port`, `host:port`, `host`, or `unix:///path` of a socket on this host.
 
 use crate::{
-    client::{connection::Stream, tls},
+    client::{connection::Stream, profile, tls},
     exit::usage_error,
 };
 use rustix::fs::{Access, access};
@@ -36,7 +36,9 @@ pub(crate) enum AddressOrigin {
     Flag,
     /// An environment variable.
     Variable(&'static str),
-    /// The default address, because neither the command line nor a variable names one.
+    /// The user's profile.
+    Profile,
+    /// The default address, because nothing names another one.
     Default,
 }
 
@@ -45,6 +47,7 @@ impl fmt::Display for AddressOrigin {
         match self {
             Self::Flag => f.write_str("address from --server"),
             Self::Variable(name) => write!(f, "address from {name}"),
+            Self::Profile => write!(f, "address from {}", profile::USUAL_PATH),
             Self::Default => f.write_str("the default address"),
         }
     }
@@ -136,7 +139,7 @@ pub(crate) fn host_name() -> String {
     name.unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the servers that the environment names, otherwise that of this host.
+/// Returns the servers that the environment names, otherwise those of the user's profile, otherwise that of this host.
 pub(crate) fn default_servers() -> anyhow::Result<(Vec<ServerAddress>, AddressOrigin)> {
     // Consul's own variable is read second. A host that is set up for Consul's clients needs no other setting.
     if let Some((variable, addresses)) = tls::first_set_variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
@@ -149,7 +152,14 @@ pub(crate) fn default_servers() -> anyhow::Result<(Vec<ServerAddress>, AddressOr
         let servers = servers.map_err(|e| usage_error(format!("{variable}: {e}")))?;
         return Ok((servers, AddressOrigin::Variable(variable)));
     }
-    Ok((vec![ServerAddress::of_this_host()], AddressOrigin::Default))
+    let this_host = ServerAddress::of_this_host();
+    // The commands and units of a host's administrators are about that host, whatever their home directory contains.
+    if !matches!(this_host, ServerAddress::Unix(_))
+        && let Some(servers) = profile::activate()?
+    {
+        return Ok((servers, AddressOrigin::Profile));
+    }
+    Ok((vec![this_host], AddressOrigin::Default))
 }
 
 impl fmt::Display for ServerAddress {

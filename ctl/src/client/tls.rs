@@ -1,5 +1,6 @@
 //! TLS connections to a server: trusted CAs and the client's certificate. The environment sets both, as for Consul's clients.
 
+use super::profile;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -59,8 +60,11 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
             error.get_ref().and_then(|cause| cause.downcast_ref()),
             Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature))
         );
-        let hint =
-            "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT";
+        let hint = if profile::active().is_some() {
+            "; the CA in your profile is not that of this server, so ask for a new profile"
+        } else {
+            "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT"
+        };
         if is_unknown_ca { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }
     })
 }
@@ -167,6 +171,10 @@ fn load_root_cas() -> Result<RootCertStore, String> {
         let files: Vec<PathBuf> =
             files.filter_map(|file| Some(file.ok()?.path())).filter(|file| file.is_file()).collect();
         files.iter().filter_map(|file| read_certificates(name, file).ok()).flatten().collect()
+    } else if let Some(profile) = profile::active()
+        && let Some(pem) = &profile.content.ca
+    {
+        parse_certificates(pem.as_bytes()).map_err(|why| format!("the ca in {}: {why}", profile.path.display()))?
     } else {
         rustls_native_certs::load_native_certs().certs
     };
@@ -185,11 +193,13 @@ fn read_pem(variable: &str, path: &Path) -> Result<Vec<u8>, String> {
 }
 
 fn read_certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |why: &dyn std::fmt::Display| format!("{variable}={}: {why}", path.display());
-    let pem = read_pem(variable, path)?;
+    parse_certificates(&read_pem(variable, path)?).map_err(|why| format!("{variable}={}: {why}", path.display()))
+}
+
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Vec<_> =
-        CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
-    if found.is_empty() { Err(wrong(&"the file contains no PEM certificate")) } else { Ok(found) }
+        CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    if found.is_empty() { Err("the file contains no PEM certificate".to_owned()) } else { Ok(found) }
 }
 
 /// Accepts every certificate of a server, for `CONSUL_HTTP_SSL_VERIFY=false` and on the own host.

@@ -2,6 +2,7 @@
 
 pub(crate) mod availability;
 pub(crate) mod host_settings;
+pub(crate) mod https;
 pub(crate) mod leaderless;
 pub(crate) mod links;
 pub(crate) mod problems;

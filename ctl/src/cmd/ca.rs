@@ -3,6 +3,7 @@
 use super::membership::CHANGE_TIMEOUT;
 use crate::{
     client::ApiRequest,
+    cluster::https,
     context::Context,
     exit::{Exit, ExitError},
     output::{self, ApiNameCell, Cell, yes_no},
@@ -152,10 +153,7 @@ fn ca_row(ca: &CaInfo) -> Vec<Cell> {
 
 async fn export(context: &Context) -> anyhow::Result<Exit> {
     let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
-    let certificates: Vec<&str> = match status.file_authorities.as_slice() {
-        [] => status.authorities.iter().map(|ca| ca.certificate.trim_end()).collect(),
-        roots => roots.iter().map(|root| root.trim_end()).collect(),
-    };
+    let certificates = https::ca_certificates(&status);
     if status.has_https_cert_file {
         context
             .output

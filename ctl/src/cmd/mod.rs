@@ -24,6 +24,7 @@ pub(crate) mod migrate;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod operator;
+pub(crate) mod prometheus;
 pub(crate) mod reboot;
 pub(crate) mod recover;
 pub(crate) mod restart;
@@ -128,6 +129,8 @@ pub(crate) enum Command {
     Health(node::HealthArgs),
     /// Print the server's metrics in Prometheus' format
     Metrics,
+    /// Print a configuration with which Prometheus finds and monitors the servers
+    Prometheus(prometheus::PrometheusArgs),
     /// Show information about the server
     #[command(subcommand)]
     Agent(node::AgentCommand),
@@ -179,6 +182,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,
         Command::Health(health) => node::run_health(&health, context).await,
         Command::Metrics => node::print_raw_response("/metrics", context).await,
+        Command::Prometheus(args) => prometheus::run(&args, context).await,
         Command::Agent(agent) => node::run_agent(&agent, context).await,
         Command::Status(node::StatusArgs { subcommand: None }) => {
             cluster::run(cluster::ClusterCommand::Status, context).await

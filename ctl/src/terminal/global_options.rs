@@ -10,7 +10,8 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 pub(crate) struct GlobalArgs {
     /// Server to use; repeat the option, or separate servers by commas, to use the first that can be reached [default:
-    /// unix:///run/konsul/admin.sock if this user may open it, else http://127.0.0.1:8500]
+    /// unix:///run/konsul/admin.sock if this user may open it, else those of ~/.config/konsul/config.toml, else
+    /// http://127.0.0.1:8500]
     #[arg(long, global = true, value_name = "URL", value_delimiter = ',', help_heading = "Global options")]
     server: Vec<ServerAddress>,
     /// How long to wait for a response

@@ -7,7 +7,7 @@
 use crate::acl::{AclGuard, AclResolver, Caller, Principal, require_token_to_list};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
 use crate::http::context::{ApiRequest, MemberContext, NodeState};
-use crate::http::protocol::administrator::{is_from_agent_administrator, sudo_user};
+use crate::http::protocol::administrator::{has_host_mark, is_from_agent_administrator, sudo_user};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::headers::name;
@@ -20,7 +20,7 @@ use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclChecked, AclWrite, Attribution, Author, Index, KeepHistory, Level, PermissionBasis,
-    Proposal, Resource, StateError, View,
+    Proposal, Resource, StateError, View, is_host_accessor,
 };
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use uuid::Uuid;
 /// The secret of the token that applies to clients without a token. Some clients send it.
 const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 const TOKEN_HEADER: &str = "x-consul-token";
-/// An administrator of an agent may read this without a token. It describes the servers, which the agent knows anyway.
-const STATUS_PATH: &str = "/v1/cluster/status";
+/// An administrator of an agent may read these without a token. They describe the servers and their CA, which the agent knows anyway.
+const PATHS_FOR_AGENT_ADMINS: [&str; 2] = ["/v1/cluster/status", "/v1/cluster/ca"];
 /// The public routes of the API that show nothing of the catalog.
 const PATHS_FOR_ALL: [&str; 2] = ["/v1/status/leader", "/v1/openapi.json"];
 const CATALOG: &[Resource] = &[Resource::Service, Resource::Node];
@@ -52,7 +52,16 @@ pub(crate) fn identify_caller(route: &Route, client: &Client, query: &QueryStrin
     };
     // An agent answers some lookups itself, and asks for the permissions of their clients.
     let is_lookup = listed_resources(route) == CATALOG || route.permission == RequiredPermission::AgentConnection;
-    Caller::new(identify_client(client, query, headers), is_local && is_lookup)
+    let caller = Caller::new(identify_client(client, query, headers), is_local && is_lookup);
+    match client.agent() {
+        Some(host) if has_host_mark(headers) => caller.acting_for(Arc::clone(&host.token_id)),
+        Some(_) | None => caller,
+    }
+}
+
+/// Returns whether a request on an agent acts for the applications of the host. A client that sends a token gets only what that allows.
+pub(crate) fn acts_for_host(route: &Route, client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> bool {
+    matches!(client, Client::AdminSocket(_)) && is_data_route(route) && sent_token(query, headers).is_none()
 }
 
 /// Returns the kinds of resources of which a route shows those that the client may see.
@@ -271,7 +280,9 @@ impl MemberContext {
     /// Checks the permission for the route as a whole.
     fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &AclGuard) -> Result<(), ApiError> {
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
-        if route.template() == STATUS_PATH && is_from_agent_administrator(request.client, request.headers) {
+        if PATHS_FOR_AGENT_ADMINS.contains(&route.template())
+            && is_from_agent_administrator(request.client, request.headers)
+        {
             return Ok(());
         }
         let name = if resource == Resource::Agent { request.node_name } else { "" };
@@ -523,8 +534,8 @@ impl ClientProposer {
         }
         let revocation_index = view.revocation_index().map_err(ApiError::from)?;
         let accessor = guard.accessor();
-        // A basis does not cover the policy of a link.
-        let basis = if self.caller.is_via_link() {
+        // A basis covers neither the policy of a link, nor the token that a host has in addition to its own.
+        let basis = if self.caller.is_via_link() || accessor.is_some_and(|accessor| is_host_accessor(&accessor)) {
             None
         } else {
             Some(view.permission_basis(accessor, acl_change).map_err(ApiError::from)?)

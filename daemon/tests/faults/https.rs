@@ -9,6 +9,7 @@ use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
@@ -67,6 +68,59 @@ fn the_exported_ca_verifies_every_host_name_and_old_tls_versions_are_refused() {
     let plain = run_ctl(&format!("http://127.0.0.1:{port}"), None, "kv get a");
     assert!(!plain.status.success());
     drop(served.cluster);
+}
+
+#[test]
+fn a_profile_alone_gives_access_and_its_token_goes_to_no_other_address() {
+    let served = serve("");
+    let node = &served.cluster.nodes[0];
+    konsulctl::run_ok(node, "acl enable");
+    let profile = konsulctl::run_ok(node, "acl token create --keys billing/ --profile");
+    let file = served.cluster.dir.join("konsul/config.toml");
+    std::fs::create_dir(file.parent().unwrap()).unwrap();
+    std::fs::write(&file, &profile).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let as_person = |line: &str| {
+        Command::new(program())
+            .env_clear()
+            .env("XDG_CONFIG_HOME", &served.cluster.dir)
+            .args(line.split(' '))
+            .output()
+            .unwrap()
+    };
+    wait_until("the profile works", || {
+        let output = as_person("kv put billing/currency EUR");
+        ensure(output.status.success(), format!("{output:?} with {profile}"))
+    });
+    for line in ["kv put other x".to_owned(), format!("--server {} kv get billing/currency", node.http)] {
+        let output = as_person(&line);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("Permission denied"), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn no_token_is_created_for_a_profile_that_could_not_work() {
+    let cluster = Cluster::start(1);
+    let admin = konsulctl::admin_socket(&cluster.nodes[0]);
+    let output = run_ctl(&admin, None, "acl token create --keys billing/ --description ben --profile");
+    assert!(output.status.code() == Some(3) && output.stdout.is_empty(), "{output:?}");
+    assert!(!konsulctl::run_ok(&cluster.nodes[0], "acl token list").contains("ben"));
+}
+
+#[test]
+fn the_configuration_for_prometheus_finds_the_servers_and_names_a_closed_port() {
+    let served = serve("");
+    let node = &served.cluster.nodes[0];
+    let admin = konsulctl::admin_socket(node);
+    for (port, is_closed) in [(served.https.port(), false), (own_address().port(), true)] {
+        let output = wait_until("the server is in the catalog", || {
+            let output = run_ctl(&admin, None, &format!("prometheus --discover-at {} --port {port}", node.http));
+            ensure(output.status.success(), format!("{output:?}")).map(|()| output)
+        });
+        let config = String::from_utf8_lossy(&output.stdout);
+        assert!(config.contains(&format!("http://{}/v1/prometheus/targets", node.http)), "{config}");
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("nothing answers"), is_closed, "{output:?}");
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod import;
 mod login;
 mod object;
 mod policy;
+mod profile;
 mod refusals;
 mod token;
 

@@ -1,6 +1,6 @@
 //! `konsulctl acl token`: access tokens of clients.
 
-use super::grants::GrantArgs;
+use super::{grants::GrantArgs, profile};
 use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
@@ -37,7 +37,8 @@ pub(crate) enum TokenCommand {
 
 /// `konsulctl acl token create`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Only the secret is written to stdout. Give it to the client in a file or as \
+#[command(
+    after_help = "Only the secret, or the profile, is written to stdout. Give a secret to the client in a file or as \
                         CONSUL_HTTP_TOKEN.\n\n\
                         --for grants the permissions that a known application needs: patroni:SCOPE, prometheus or \
                         vault:PATH, as in vault:vault.\n\n\
@@ -45,7 +46,9 @@ pub(crate) enum TokenCommand {
                         konsulctl acl token create --keys web/ --service web\n  \
                         konsulctl acl token create --policy app --description \"deploys the app\"\n  \
                         konsulctl acl token create --for patroni:pg1 >patroni.token\n  \
-                        konsulctl acl token create --management --ttl 8h")]
+                        konsulctl acl token create --keys billing/ --description ben --ttl 90d --profile >ben.toml\n  \
+                        konsulctl acl token create --management --ttl 8h"
+)]
 pub(crate) struct CreateTokenArgs {
     #[command(flatten)]
     grants: GrantArgs,
@@ -55,6 +58,9 @@ pub(crate) struct CreateTokenArgs {
     /// File with the secret, a UUID that the client already has; `-` reads stdin. With it, the command can be repeated [default: a new secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<String>,
+    /// Print a file for a person's computer, with the servers' HTTPS addresses, the CA and the secret. konsulctl reads it as ~/.config/konsul/config.toml
+    #[arg(long)]
+    profile: bool,
     /// Description
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
@@ -99,6 +105,8 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
         Some(path) => file::read_text(path)?,
         None => String::new(),
     };
+    // First, so that a failure leaves no token behind.
+    let profile = if args.profile { Some(profile::describe_cluster(context).await?) } else { None };
     let mut wanted = Token::default();
     args.grants.add_to(&mut wanted, context).await?;
     let body = json!({
@@ -112,7 +120,12 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     // With a given secret, the server returns the token of an earlier run if it is the same.
     let before = if args.secret_file.is_some() { fetch_tokens(context).await? } else { Vec::new() };
     let token: Token = context.client.send_for_json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
-    context.output.print_result(&token, || token.secret_id.clone())?;
+    if let Some(mut profile) = profile {
+        profile.token.clone_from(&token.secret_id);
+        context.output.print_result(&profile, || profile.to_toml())?;
+    } else {
+        context.output.print_result(&token, || token.secret_id.clone())?;
+    }
     if before.iter().any(|known| known.accessor_id == token.accessor_id) {
         context.output.note("unchanged: this token already exists");
     }
