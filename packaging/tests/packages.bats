@@ -101,7 +101,7 @@ make_rpm() {
   as_alice 2 "sudo konsulctl kv put color blue"
 }
 
-@test "backups: only the leader saves an archive, and the host that has it tests it" {
+@test "backups: every server saves an archive, and tests it" {
   local n leader archive
   for n in 1 2 3; do
     is_on "$n"
@@ -111,20 +111,16 @@ make_rpm() {
   for n in 1 2 3; do
     # konsul-archive.service has already saved the first archive.
     archive=$(archives_of "$n" | sort | tail --lines=1)
-    if [[ $n == "$leader" ]]; then
-      [[ $(on "$n" stat --format='%U %a' "$archive") == "konsul 600" ]]
-      [[ $(on "$n" stat --format='%U %a' /var/lib/konsul-backup) == "konsul 700" ]]
-    else
-      [[ -z $archive ]]
-      wait_logged "$n" "Nothing to do: n$n does not lead, n$leader does" konsul-backup.service
-    fi
+    [[ $(on "$n" stat --format='%U %a' "$archive") == "konsul 600" ]]
+    [[ $(on "$n" stat --format='%U %a' /var/lib/konsul-backup) == "konsul 700" ]]
   done
   as_alice 2 "konsulctl snapshot status"
   run as_alice 2 "konsulctl snapshot status --json"
   [[ $(jq '.saved.index > 0' <<<"$output") == true ]]
   for n in 1 2 3; do wait_until "host $n reports the backup" 20 has_metric "$n" last_success_timestamp_seconds; done
   for n in 1 2 3; do on "$n" systemctl start konsul-verify.service; done
-  wait_logged "$leader" "Test restore succeeded" konsul-verify.service
+  for n in 1 2 3; do wait_logged "$n" "Test restore succeeded" konsul-verify.service; done
+  on "$leader" konsulctl status | grep "^Backups  *only on the servers' own disks"
   [[ $(as_alice 2 "konsulctl snapshot status --json" | jq '.verified.index == .saved.index') == true ]]
   wait_until "host 2 reports the test restore" 20 has_metric 2 last_verified_timestamp_seconds
 }

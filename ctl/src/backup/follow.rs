@@ -17,9 +17,8 @@ use super::{
     log::{FetchOutcome, LogCursor},
     log_continuity::{ContinuedFiles, LogContinuity},
     log_health::{self, LogArchiverHealth},
-    recognition, report,
+    report, restorable_period,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
-    time_parser,
 };
 use crate::{context::Context, exit::Exit, file::ScratchFile, host::interrupt::StopSignals};
 use anyhow::Context as _;
@@ -31,7 +30,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
     convert::Infallible,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::{
     sync::Notify,
@@ -49,8 +48,6 @@ const DRAIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const QUEUED_SEGMENTS_MAX: usize = 1_000;
 /// Maximum number of segments that are written between two maintenance runs.
 const SEGMENTS_BETWEEN_PRUNES: u32 = 300;
-/// Interval of the maintenance runs while another host archives the log.
-const IDLE_PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The longest pause between two reports of a failure.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
@@ -86,7 +83,8 @@ struct WrittenLog {
     bytes: u64,
 }
 
-/// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
+/// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is. Old
+/// segments are bundled and removed beside them.
 struct LogArchiver<'f> {
     args: &'f LogArchiverOptions,
     context: &'f Context,
@@ -99,6 +97,7 @@ struct LogArchiver<'f> {
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
     purged_index: Cell<u64>,
     since_prune: Cell<WrittenLog>,
+    prune_due: Notify,
     continuity: LogContinuity,
     is_stopping: Cell<bool>,
     fetching_ended: Notify,
@@ -119,6 +118,7 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
         archived_index: Cell::new(0),
         purged_index: Cell::new(0),
         since_prune: Cell::new(WrittenLog { segments: SEGMENTS_BETWEEN_PRUNES, bytes: 0 }),
+        prune_due: Notify::new(),
         continuity: LogContinuity::default(),
         is_stopping: Cell::new(false),
         fetching_ended: Notify::new(),
@@ -175,6 +175,8 @@ impl LogArchiver<'_> {
         };
         tokio::select! {
             written = self.write_loop() => written,
+            // The next run completes a bundle that this one leaves.
+            never = Box::pin(self.prune_loop()) => match never {},
             // The nodes still have the remaining log.
             () = drain_deadline, if !self.args.once => {
                 self.context.output.warn("the destination accepts no writes: the next start requests what is missing");
@@ -197,7 +199,6 @@ impl LogArchiver<'_> {
     /// Requests segments until the keys of the bucket are rejected.
     async fn fetch_loop(&self) -> anyhow::Error {
         let mut previous_text = String::new();
-        let mut next_idle_prune = Instant::now();
         loop {
             let Err(error) = self.fetch_segment(self.args.segment_interval).await else { continue };
             if self.needs_new_credentials(&error) {
@@ -208,10 +209,6 @@ impl LogArchiver<'_> {
             if is_idle {
                 self.health.read_failure.clear();
                 self.continuity.leave();
-                if Instant::now() >= next_idle_prune {
-                    next_idle_prune = Instant::now() + IDLE_PRUNE_INTERVAL;
-                    self.warn_unless_pruned(Box::pin(self.prune_former_log()).await);
-                }
             }
             // Being idle and an outage of the cluster are not failures of this service. They only get a note, which is not repeated.
             let is_expected = is_idle || log_health::is_cluster_outage(&error);
@@ -253,7 +250,7 @@ impl LogArchiver<'_> {
     async fn ensure_archiving_host(&self) -> anyhow::Result<()> {
         let LogArchiverOptions { destination, recipients, .. } = self.args;
         self.health.report_settings(destination, recipients, self.context).await?;
-        match job_assignment::skip_reason(BackupOperation::Log, destination, self.context).await? {
+        match job_assignment::skip_reason(destination, self.context).await? {
             Some(reason) => Err(ArchivedByOtherNode(reason).into()),
             None => Ok(()),
         }
@@ -435,7 +432,17 @@ impl LogArchiver<'_> {
         let written = WrittenLog { segments: before.segments + 1, bytes: before.bytes.saturating_add(bytes) };
         self.since_prune.set(written);
         let is_large = written.bytes >= self.args.log_limits.bytes_between_prunes(&self.args.destination);
-        if is_large || written.segments >= SEGMENTS_BETWEEN_PRUNES {
+        if !is_large && written.segments < SEGMENTS_BETWEEN_PRUNES {
+            return;
+        }
+        self.since_prune.take();
+        // A single run prunes at its end, too, and the two must not overlap.
+        if self.args.once { self.prune_and_bundle().await } else { self.prune_due.notify_one() }
+    }
+
+    async fn prune_loop(&self) -> Infallible {
+        loop {
+            self.prune_due.notified().await;
             self.prune_and_bundle().await;
         }
     }
@@ -443,34 +450,12 @@ impl LogArchiver<'_> {
     /// Removes or bundles old segments. A failure does not stop the writing of new ones.
     async fn prune_and_bundle(&self) {
         let Some(history) = self.continuity.history() else { return };
-        self.since_prune.take();
-        let LogArchiverOptions { destination, log_limits, .. } = self.args;
-        self.warn_unless_pruned(
-            log_retention::prune_and_bundle(destination, &history, *log_limits, &[], self.context).await,
-        );
-    }
-
-    /// Applies the limits to the log that this host has archived on its own disk while it led. No other host can do that.
-    async fn prune_former_log(&self) -> anyhow::Result<()> {
-        let LogArchiverOptions { destination, log_limits, .. } = self.args;
-        let is_local_directory =
-            destination.path().is_some_and(|dir| dir.is_dir() && recognition::is_on_local_disk(dir));
-        if !is_local_directory {
-            return Ok(());
-        }
-        let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
-        if status.cluster_id.is_empty() {
-            return Ok(());
-        }
-        let backups = report::local_status(self.context).await?.saved_by_host;
-        let backups_ms: Vec<u64> = backups.iter().filter_map(|backup| time_parser::parse(&backup.time).ok()).collect();
-        log_retention::prune_and_bundle(destination, &History::of_node(&status), *log_limits, &backups_ms, self.context)
-            .await
-    }
-
-    fn warn_unless_pruned(&self, pruned: anyhow::Result<()>) {
-        if let Err(error) = pruned {
+        let LogArchiverOptions { destination, log_limits, scheduled, .. } = self.args;
+        if let Err(error) = log_retention::prune_and_bundle(destination, &history, *log_limits, self.context).await {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
+        }
+        if *scheduled {
+            Box::pin(restorable_period::report_if_shortened(destination, &history, self.context)).await;
         }
     }
 

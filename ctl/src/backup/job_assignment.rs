@@ -4,11 +4,12 @@ use super::{
     archive::age::Recipients,
     destination::{
         history::History,
+        local_disk::is_on_local_disk,
         location::BackupLocation,
         log_end,
         read_back::{EpochInventory, ExpectedLogRange},
     },
-    report,
+    report, restorable_period,
 };
 use crate::{
     backup_conf::BackupConf,
@@ -17,9 +18,7 @@ use crate::{
     exit::{Exit, ExitError},
 };
 use konsul_api::{
-    archive::{
-        BackupDestination, BackupOperation, BackupSettings, BackupStatus, CompletedBackup, MemberBackupSettings,
-    },
+    archive::{BackupDestination, BackupOperation, BackupSettings, BackupStatus, CompletedBackup},
     cluster::{ClusterStatus, MemberState},
 };
 
@@ -96,76 +95,22 @@ async fn report_if_leader_is_known(settings: BackupSettings, context: &Context) 
     Ok(is_leader_known)
 }
 
-/// Returns why the host of the answering node skips this job in this destination, or `None` if it does the job. A host that keeps its own
-/// backups does it whenever it is in a cluster. In all other cases, the responsible servers do it, or the leader if there are none.
-pub(crate) async fn skip_reason(
-    job: BackupOperation,
-    target: &BackupLocation,
-    context: &Context,
-) -> anyhow::Result<Option<String>> {
+/// Returns whether no other server writes to this host's destination, so that this host saves there whichever server leads. That is so for
+/// a local disk, whose loss must not take the only backups, and in a second site.
+pub(crate) fn keeps_own_backups(target: &BackupLocation) -> bool {
+    let is_local = target.path().is_some() && is_on_local_disk(target.reported_name().as_ref());
+    (is_local && !target.holds_only_extra_copies()) || BackupConf::read().keeps_own_backups()
+}
+
+/// Returns why the host of the answering node skips the jobs in this destination, or `None` if it does them. A bucket or a share has one
+/// writer, the leader.
+pub(crate) async fn skip_reason(target: &BackupLocation, context: &Context) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
-    if status.members.is_empty() {
-        return skip_unless_leader(&status);
-    }
-    if BackupConf::read().keeps_own_backups() {
-        return Ok(None);
-    }
-    let reason_unless_leader = skip_unless_leader(&status)?;
-    let writers = responsible_servers(job, &target.reported_name(), &status, &report::local_status(context).await?);
-    Ok(match writers.first() {
-        None => reason_unless_leader,
-        Some(_) if writers.iter().any(|writer| writer.id == status.node.id) => None,
-        Some(first) if status.leader.is_some_and(|leader| leader.id == first.id) => reason_unless_leader,
-        Some(first) => Some(format!("{} does it, because the leader has other settings", first.node)),
-    })
+    if !status.members.is_empty() && keeps_own_backups(target) { Ok(None) } else { skip_unless_leader(&status) }
 }
 
 fn is_alive(status: &ClusterStatus, id: u64) -> bool {
     status.members.iter().any(|member| member.id == id && member.state.is_none_or(|state| state == MemberState::Alive))
-}
-
-/// Returns the servers that do a job in the cluster's destination: the leader if it has the settings for that, or else the oldest working
-/// server that has them. Returns none if the job is left to the leader, whatever its settings are.
-fn responsible_servers(
-    job: BackupOperation,
-    location: &str,
-    status: &ClusterStatus,
-    reports: &BackupStatus,
-) -> Vec<MemberBackupSettings> {
-    let Some(wanted) = reports.destination.as_ref().filter(|wanted| wanted.location == location) else {
-        return Vec::new();
-    };
-    let mut able: Vec<MemberBackupSettings> =
-        reports.servers.iter().filter(|server| can_do_job(server, job, wanted, status)).cloned().collect();
-    able.sort_by_key(|server| (!is_leader(status, server.id), server.id));
-    // If the first server fails to archive the log in a bucket, it may lack the keys, so a second server joins it. The first one keeps
-    // trying, because a success ends its failure.
-    let has_first_failed = able
-        .first()
-        .is_some_and(|first| reports.failures.iter().any(|failure| failure.kind == job && failure.node == first.node));
-    let needs_help = job == BackupOperation::Log && wanted.is_bucket() && has_first_failed;
-    able.truncate(if needs_help { 2 } else { 1 });
-    able
-}
-
-fn is_leader(status: &ClusterStatus, id: u64) -> bool {
-    status.leader.as_ref().is_some_and(|leader| leader.id == id)
-}
-
-/// Returns whether the server works, and has the settings for this job in the `wanted` destination.
-fn can_do_job(
-    server: &MemberBackupSettings,
-    job: BackupOperation,
-    wanted: &BackupDestination,
-    status: &ClusterStatus,
-) -> bool {
-    let BackupSettings { destination, own_copy, log, .. } = &server.settings;
-    // A leader that has not reported its settings yet acts in any case, unless it has joined after the first such report.
-    if destination.is_none() {
-        return is_leader(status, server.id) && !server.must_report;
-    }
-    let used = if job == BackupOperation::Log { log } else { destination };
-    !own_copy && used.as_ref() == Some(wanted) && (is_leader(status, server.id) || is_alive(status, server.id))
 }
 
 /// Returns `None` if the answering node leads, and else the reason to skip a job. Fails if its cluster has no known leader.
@@ -209,8 +154,8 @@ impl RestoreTestPlan {
 
 /// Returns what this host has to test, or why it skips the test. Fails if a backup is missing for which this host is responsible.
 ///
-/// A host with its own copy always tests that. A bucket is tested by the host that is assigned to the job. A directory may exist on each
-/// host, so the host that has saved the newest backup is responsible for it.
+/// A host with its own backups always tests them, and the leader tests a bucket. A share may not be mounted everywhere, so the host that
+/// has saved the newest backup is responsible for it.
 pub(crate) async fn plan_restore_test(
     target: &BackupLocation,
     has_identity: bool,
@@ -222,13 +167,16 @@ pub(crate) async fn plan_restore_test(
         return Ok(JobOutcome::Skipped(format!("{name} is not in a cluster yet")));
     }
     let history = History::of_node(&status);
-    if BackupConf::read().keeps_own_backups() {
+    if keeps_own_backups(target) {
+        // The reports are read before the list, so that the destination has everything that was reported.
+        let reports = report::local_status(context).await?;
         let Some(inventory) = EpochInventory::list(target, &history, context).await? else {
             return Err(no_backup_error(target, &status));
         };
-        return Ok(JobOutcome::Done(RestoreTestPlan::from_newest_archive(inventory).with_log_end(target)?));
+        let expected_log = expected_log(&reports, name, target);
+        return Ok(JobOutcome::Done(RestoreTestPlan { inventory, expected_log }.with_log_end(target)?));
     }
-    let skip_reason = skip_reason(BackupOperation::Verified, target, context).await?;
+    let skip_reason = skip_reason(target, context).await?;
     let is_assigned = skip_reason.is_none();
     if let Some(reason) = skip_reason
         && target.is_shared_by_nodes()
@@ -263,7 +211,7 @@ pub(crate) async fn plan_restore_test(
     }
     match EpochInventory::list(target, &history, context).await? {
         Some(inventory) if inventory.newest_archive.index >= saved.index => {
-            let plan = RestoreTestPlan { inventory, expected_log: expected_log(&reports, name, &location) };
+            let plan = RestoreTestPlan { inventory, expected_log: expected_log(&reports, name, target) };
             Ok(JobOutcome::Done(plan.with_log_end(target)?))
         }
         Some(_) if is_responsible => {
@@ -302,15 +250,19 @@ fn lost_backup_error(target: &BackupLocation, problem: &str) -> anyhow::Error {
     ExitError::with_code(Exit::DamagedArchive, text)
 }
 
-/// Returns what a test on `node` expects of the log in `location`, according to the cluster's reports. The end of the log is expected only
-/// if that node archives it there.
-fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLogRange {
-    let mut gaps_reported_until = reports.restorable.as_ref().map_or(0, |period| period.from_index);
+/// Returns what a test on `node` expects of the log in its destination, according to the cluster's reports. The end of the log is expected
+/// only if that node archives it there.
+fn expected_log(reports: &BackupStatus, node: &str, target: &BackupLocation) -> ExpectedLogRange {
+    let location = target.reported_name();
+    let is_relevant = |other: &str| other == node || !keeps_own_backups(target);
+    let tested = restorable_period::reported(reports, node, target);
+    let mut gaps_reported_until = tested.map_or(0, |period| period.from_index);
     // A lost segment cannot be recovered. So if a backup was saved after the test began to fail, the gaps before that backup count as
     // reported.
-    if let Some(saved) = &reports.on_shelf
-        && let Some(failure) = reports.failure(BackupOperation::Verified)
-        && failure.since < saved.time
+    let last_saved = reports.saved_by_host.iter().rfind(|saved| saved.location == location && is_relevant(&saved.node));
+    let mut failures = reports.failures.iter().filter(|failure| failure.kind == BackupOperation::Verified);
+    if let Some(saved) = last_saved
+        && failures.any(|failure| is_relevant(&failure.node) && failure.since < saved.time)
     {
         gaps_reported_until = gaps_reported_until.max(saved.index);
     }
@@ -341,34 +293,6 @@ mod tests {
                       "read_only": null },
         });
         serde_json::from_value(status).expect("status")
-    }
-
-    #[test]
-    fn the_oldest_configured_server_runs_the_job_if_the_leader_cannot() {
-        let bucket = json!({ "location": "s3://b", "encryption": "k" });
-        let plain = json!({ "location": "s3://b", "encryption": "" });
-        let failed = json!([{ "kind": "log", "node": "n3", "since": "", "cause": "" }]);
-        for (of_leader, must_report, failures, is_first_down, expected) in [
-            (&bucket, true, json!([]), false, vec![3]),
-            (&bucket, true, failed, false, vec![3, 1]),
-            (&plain, true, json!([]), false, vec![1]),
-            (&plain, true, json!([]), true, vec![2]),
-            (&json!(null), true, json!([]), false, vec![1]),
-            (&json!(null), false, json!([]), false, vec![3]),
-        ] {
-            let servers = [(1, &bucket), (2, &bucket), (3, of_leader)].map(|(id, to)| {
-                json!({ "id": id, "node": format!("n{id}"), "voter": true, "must_report": must_report,
-                        "destination": to, "log": to })
-            });
-            let reports = json!({ "destination": bucket, "servers": servers, "failures": failures });
-            let reports: BackupStatus = serde_json::from_value(reports).expect("a status");
-            let mut status = status(&[1, 2, 3], Some(3));
-            status.members[0].state = is_first_down.then_some(MemberState::Down);
-            let found: Vec<u64> =
-                responsible_servers(BackupOperation::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
-            assert_eq!(found, expected, "{reports:?}");
-            assert_eq!(responsible_servers(BackupOperation::Log, "/copy", &status, &reports), []);
-        }
     }
 
     #[test]

@@ -539,9 +539,9 @@ fn other_destinations_hint(destination: &BackupLocation, present: Option<&LiveCl
     }
     let others = present.map(|present| present.other_members.join(", ")).unwrap_or_default();
     if others.is_empty() {
-        return ". If another host led at that time, try this there, or use your bucket".to_owned();
+        return ". If another server has backups of that time, try this there, or use your bucket".to_owned();
     }
-    format!(". Each host has the log of the time in which it led: try this on {others}, or use your bucket")
+    format!(". A server has backups only of the times in which it was running: try this on {others}")
 }
 
 /// Returns the last entry of a log that ends before the point in time.

@@ -11,6 +11,7 @@ use super::{
         bucket::CredentialsRejected,
         history::History,
         listing::{self, StoredArchive},
+        local_disk::is_on_local_disk,
         location::BackupLocation,
     },
     report,
@@ -25,7 +26,7 @@ use konsul_api::{
     cluster::ClusterStatus,
 };
 use rustix::{
-    fs::{Access, access, statfs},
+    fs::{Access, access},
     io::Errno,
 };
 use serde_json::Value;
@@ -47,21 +48,6 @@ pub(crate) struct DestinationRecords {
     /// Whether `backup.conf` says that another tool may remove archives.
     allows_missing: bool,
     reports: BackupStatus,
-}
-
-/// Returns whether a directory, which need not exist yet, is on a file system that only one host can mount. These are listed, because there
-/// is no end to the kinds of shares.
-pub(super) fn is_on_local_disk(dir: &Path) -> bool {
-    // The numbers of ext4, XFS, Btrfs, ZFS, F2FS, bcachefs and overlayfs in statfs(2).
-    const KINDS: [u64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0xca45_1a4e, 0x794c_7630];
-    for ancestor in dir.ancestors() {
-        match statfs(ancestor) {
-            Ok(file_system) => return u64::try_from(file_system.f_type).is_ok_and(|kind| KINDS.contains(&kind)),
-            Err(Errno::NOENT) => {}
-            Err(_) => return false,
-        }
-    }
-    false
 }
 
 /// Returns whether the servers share this directory. Version 0.6.0 has also set the mark for local disks.

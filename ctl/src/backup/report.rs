@@ -1,9 +1,13 @@
 //! Reports backups and their failures to the cluster, and reads these reports. The cluster decides which of them are problems.
 
+use super::{
+    archive::age::Recipients,
+    destination::{local_disk::is_on_local_disk, location::BackupLocation},
+};
 use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP_PATH, context::Context};
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupOperation, BackupReport, BackupStatus, DestinationObservation},
+    archive::{BackupOperation, BackupReport, BackupStatus, DestinationObservation, RestorablePeriod},
     cluster::ClusterStatus,
 };
 
@@ -44,8 +48,12 @@ pub(crate) async fn send_failure(kind: BackupOperation, error: Option<&anyhow::E
 }
 
 pub(crate) async fn send_failure_cause(kind: BackupOperation, cause: &str, context: &Context) -> anyhow::Result<()> {
+    // The success of another server says nothing about a destination that only this host has.
+    let conf = BackupConf::read();
+    let destination = BackupLocation::scheduled_destination(&conf);
+    let is_local = destination.as_ref().and_then(BackupLocation::path).is_some_and(is_on_local_disk);
     let is_of_leader =
-        matches!(kind, BackupOperation::Saved | BackupOperation::Verified) && !BackupConf::read().keeps_own_backups();
+        matches!(kind, BackupOperation::Saved | BackupOperation::Verified) && !is_local && !conf.keeps_own_backups();
     let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
     send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
 }
@@ -66,6 +74,22 @@ pub(crate) async fn set_failure_causes(
     } else {
         send_failure_cause(kind, &causes.join("; "), context).await
     }
+}
+
+/// Reports what is left of the tested period in this host's destination.
+pub(super) async fn send_period(
+    period: RestorablePeriod,
+    destination: &BackupLocation,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let report = BackupReport {
+        kind: BackupOperation::Log,
+        on_shelf: !host_keeps_second_copy(context).await?,
+        destination: Some(destination.to_report(&Recipients::default())),
+        restorable: Some(period),
+        ..BackupReport::default()
+    };
+    send(&report, context).await
 }
 
 /// Reports facts about the destination.

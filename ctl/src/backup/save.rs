@@ -22,7 +22,7 @@ use super::{
     report, verify,
 };
 use crate::{
-    backup_conf::{BackupConf, CONF_PATH},
+    backup_conf::BackupConf,
     client::{ApiRequest, ApiResponse, ClientError, path},
     context::Context,
     exit::{Exit, ExitError, usage_error},
@@ -145,11 +145,11 @@ pub(crate) async fn save_archive(
 /// Prints the mistakes in this host's settings. They stop no backup. A scheduled backup also reports them to the node.
 async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValidator, context: &Context) {
     if save.recipients.is_unspecified() && BackupConf::read().is_unreadable() {
-        context.output.warn(&format!("Note: this user may not read {CONF_PATH}, so the archive is not encrypted"));
+        context.output.warn("Note: this user may not read the backup settings, so the archive is not encrypted");
     }
     let Some(mistakes) = check_settings() else { return };
     for mistake in &mistakes {
-        context.output.warn(&format!("{CONF_PATH}: {mistake}"));
+        context.output.warn(mistake);
     }
     if !save.scheduled {
         return;
@@ -242,7 +242,7 @@ async fn report_and_find_skip_reason(
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     job_assignment::report_settings(BackupOperation::Saved, target, recipients, context).await;
-    let reason = job_assignment::skip_reason(BackupOperation::Saved, target, context).await?;
+    let reason = job_assignment::skip_reason(target, context).await?;
     if reason.is_some()
         && let Err(error) = Box::pin(report_if_shared(target, context)).await
     {

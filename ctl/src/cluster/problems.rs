@@ -10,6 +10,10 @@ use konsul_api::problems::{Explanation, Problem, ProblemReason, Problems};
 /// The most problems that a command lists.
 pub(crate) const LISTED_PROBLEMS_MAX: usize = 10;
 
+/// The text for a cluster whose backups do not survive the loss of all hosts.
+pub(crate) const NO_OFF_HOST_BACKUP: &str =
+    "only on the servers' own disks; for a copy elsewhere, see: konsulctl settings set --help";
+
 /// A line of the status: its label and its text.
 pub(crate) type Field = (&'static str, Cell);
 

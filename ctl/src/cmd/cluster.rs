@@ -341,6 +341,9 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     if let Some(agents) = &status.agents {
         pairs.push(("Agents", Cell::new(format!("{}, of which {} silent", agents.count, agents.silent))));
     }
+    if problems.as_ref().is_some_and(|problems| problems.cluster.backups_only_on_servers) {
+        pairs.push(("Backups", Cell::new(problems::NO_OFF_HOST_BACKUP)));
+    }
     pairs.extend(links.map(|link| ("Link", Cell::new(cluster::links::describe(link)))));
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
     pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(yes_no(is_on)))));

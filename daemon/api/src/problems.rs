@@ -159,6 +159,9 @@ pub struct ClusterSummary {
     pub last_backup: Option<u64>,
     /// The time of the last backup that was restored as a test.
     pub last_backup_test: Option<u64>,
+    /// Whether all reported backups are on the disks of the servers. Absent if not, or if the client may not read it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups_only_on_servers: bool,
     /// The mode of access control.
     pub acl: Mode,
     /// The links with other datacenters. Absent if there are none, or the client may not read them.

@@ -1,6 +1,6 @@
-//! Notices that the leader's host no longer archives the log. `konsul-archive` reports its own failures, but not that it was stopped.
+//! Notices that a host no longer archives the log. `konsul-archive` reports its own failures, but not that it was stopped.
 //!
-//! The leader records this like a failure of that service, so every node reports it, and the service ends it when it starts.
+//! The server records this like a failure of that service, so every node reports it, and the service ends it when it starts.
 
 use super::failures::{BackupJobFailure, JobResult, read_failures, record_result};
 use super::report::ReportError;
@@ -17,8 +17,8 @@ const SILENCE_THRESHOLD: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CAUSE: &str = "konsul-archive is stopped or hangs; run `sudo systemctl restart konsul-archive` on each server";
 
-/// Records a failure while this node leads and its `konsul-archive` has been silent for too long, and resolves it when the service reports
-/// again. Never returns.
+/// Records a failure if this host has to archive the log and its `konsul-archive` has been silent for too long, and resolves it when the
+/// service reports again. Never returns.
 pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, clock: Clock) {
     let mut reports = metrics.archived_log_reports();
     let mut silent_since = Instant::now();
@@ -27,8 +27,7 @@ pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, cl
         let previous_reports = reports;
         reports = metrics.archived_log_reports();
         let has_reported = reports != previous_reports;
-        let is_leader = consensus.status().contact.is_leader;
-        if has_reported || !is_leader {
+        if has_reported || !is_writer(&consensus) {
             silent_since = Instant::now();
         }
         let updated = if has_reported {
@@ -44,6 +43,19 @@ pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, cl
     }
 }
 
+/// Returns whether this node leads, or follows a leader and keeps its own backups.
+fn is_writer(consensus: &Consensus) -> bool {
+    if consensus.status().contact.is_leader {
+        return true;
+    }
+    let status = consensus.state().view().and_then(|view| read_backup_status(&view, consensus));
+    consensus.leader().is_some() && status.is_ok_and(|status| has_own_copy(&status, &consensus.identity().name))
+}
+
+fn has_own_copy(status: &BackupStatus, node: &str) -> bool {
+    status.server_copies.iter().any(|copy| copy.node == node)
+}
+
 /// Records a failure of the job that archives the log, if this node is expected to run that job and no such failure of it is known yet.
 async fn record_silence(consensus: &Consensus, now_ms: u64) -> Result<(), ReportError> {
     let identity = consensus.identity();
@@ -56,16 +68,21 @@ async fn record_silence(consensus: &Consensus, now_ms: u64) -> Result<(), Report
     record_result(consensus, BackupOperation::Log, &JobResult::Failed(failure)).await
 }
 
-/// Ends the silences of all members, because the log is archived again.
+/// Ends the silence of this member, and those of former leaders that have written to the same destination.
 async fn resolve_silences(consensus: &Consensus) -> Result<(), ReportError> {
     let failures = read_failures(&consensus.state().view()?)?;
     for (kind, failure) in failures.into_iter().filter(|(_, failure)| failure.cause == CAUSE) {
-        record_result(consensus, kind, &JobResult::ResolvedOnNode { node_id: failure.node_id }).await?;
+        let status = read_backup_status(&consensus.state().view()?, consensus)?;
+        let is_other_copy = failure.node_id != consensus.identity().node_id
+            && consensus.member(failure.node_id).is_some_and(|member| has_own_copy(&status, &member.info.name));
+        if !is_other_copy {
+            record_result(consensus, kind, &JobResult::ResolvedOnNode { node_id: failure.node_id }).await?;
+        }
     }
     Ok(())
 }
 
-/// Returns whether the service on the host of this leader archives the cluster's log, and no known failure explains its silence. If the
+/// Returns whether the service on this host archives the cluster's log, and no known failure explains its silence. If the
 /// host has other settings, another one may do that.
 fn is_expected_to_archive(status: &BackupStatus, leader: &str) -> bool {
     let has_failed =

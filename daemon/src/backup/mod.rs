@@ -31,6 +31,7 @@ pub mod restore_check;
 mod restore_outcome;
 mod revocations;
 mod segment;
+mod server_copies;
 mod server_settings;
 mod status;
 mod trailer;
@@ -63,5 +64,5 @@ pub use restore::{
 pub use restore_changes::{RestoreChanges, RestorePart};
 pub use revocations::repeat_revocations;
 pub use segment::{Lineage, create_segment};
-pub use server_settings::{cluster_destination, former_member_destination, members_with_settings, record_settings};
-pub use status::{read_backup_status, record_success};
+pub use server_settings::record_settings;
+pub use status::{are_backups_only_on_servers, read_backup_status, record_shortened_period, record_success};

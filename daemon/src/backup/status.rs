@@ -3,6 +3,7 @@
 use super::failures::{FORMER_SERVER_LABEL, JobResult, read_failures};
 use super::host_backups::HostBackups;
 use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, record_backup_run, update_record};
+use super::server_copies;
 use super::server_settings::{StoredDestination, cluster_destination, members_with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
@@ -120,6 +121,7 @@ pub async fn record_success(
     if scope != ReportScope::ExtraCopy {
         record_backup_run(consensus, kind, run, scope == ReportScope::ClusterDestination).await?;
     }
+    record_period_of_own_copy(consensus, reported, &before).await?;
     if let Some(destination) = &reported.destination {
         let source =
             BackupRunDetails { run, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
@@ -143,6 +145,44 @@ pub async fn record_success(
         return Ok(Some(JobResult::ResolvedOnNode { node_id: node.id }));
     }
     Ok(None)
+}
+
+/// Records the reported period for this server, if it is about the backups that only this server has. Returns whether it is.
+async fn record_period_of_own_copy(
+    consensus: &Consensus,
+    reported: &BackupReport,
+    status: &BackupStatus,
+) -> Result<bool, ReportError> {
+    let (Some(period), Some(destination)) = (&reported.restorable, &reported.destination) else { return Ok(false) };
+    let name = &consensus.identity().name;
+    let is_own = status.server_copies.iter().any(|copy| copy.node == *name && copy.location == destination.location);
+    if is_own {
+        server_copies::record_period(consensus, &destination.location, period).await?;
+    }
+    Ok(is_own)
+}
+
+/// Records what retention has left of the tested period.
+pub async fn record_shortened_period(consensus: &Consensus, reported: &BackupReport) -> Result<(), ReportError> {
+    let before = read_backup_status(&consensus.state().view()?, consensus)?;
+    let is_own = record_period_of_own_copy(consensus, reported, &before).await?;
+    if is_own || ReportScope::classify(reported, &before) != ReportScope::ClusterDestination {
+        return Ok(());
+    }
+    let Some(period) = &reported.restorable else { return Ok(()) };
+    update_record(consensus, DETAILS_RECORD_KEY, |record| {
+        let mut details: BackupDetailsRecord = decode_or_default(RECORD_VERSION, record)?;
+        let Some(RestorablePeriodRecord { location, .. }) = details.restorable_period else { return Ok(None) };
+        let RestorablePeriod { from, from_index, until } = period.clone();
+        details.restorable_period = Some(RestorablePeriodRecord { location, from, from_index, until });
+        Ok(Some(encode_versioned(RECORD_VERSION, &details)))
+    })
+    .await
+}
+
+/// Returns whether the loss of all hosts would take all reported backups.
+pub fn are_backups_only_on_servers(view: &View, is_member: impl Fn(u64) -> bool) -> Result<bool, StateError> {
+    Ok(server_copies::are_only_on_servers(&HostBackups::read(view)?.to_api(), is_member))
 }
 
 /// Converts a run. `source` adds the node and the destination, unless it describes another run.
@@ -179,8 +219,8 @@ fn member_without_settings(MemberStatus { peer, is_voter, .. }: MemberStatus) ->
 /// Returns everything that the replicated state has about backups.
 pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
     let servers = members_with_settings(view, consensus.status().members.into_iter().map(member_without_settings))?;
-    let destination: Option<BackupDestination> =
-        cluster_destination(&servers).map(|(destination, _)| destination.clone());
+    let leader_id = consensus.status().members.iter().find(|member| member.is_leader).map(|member| member.peer.id);
+    let destination: Option<BackupDestination> = cluster_destination(view, &servers, leader_id)?;
     let LastBackupRuns { saved, verified, saved_in_destination } = LastBackupRuns::read(view)?;
     let details: BackupDetailsRecord =
         decode_or_default(RECORD_VERSION, view.cluster_record(DETAILS_RECORD_KEY)?.map(|(record, _)| record))?;
@@ -188,21 +228,34 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
         .restorable_period
         .filter(|period| destination.as_ref().is_none_or(|current| current.location == period.location));
     let hosts = HostBackups::read(view)?;
+    let saved_by_host = hosts.to_api();
+    let is_member = |id| consensus.member(id).is_some();
+    let location = destination.as_ref().map(|destination| destination.location.as_str());
+    let server_copies = server_copies::read(view, &saved_by_host, location, is_member)?;
+    let last_of_cluster = saved_by_host.iter().rfind(|backup| !backup.own_copy);
+    let restorable = if last_of_cluster.is_some_and(|backup| backup.on_local_disk) {
+        // The period in `details` may be that of a lost disk.
+        server_copies.iter().filter_map(|copy| copy.restorable.clone()).min_by_key(|period| period.from_index)
+    } else {
+        period.map(|RestorablePeriodRecord { from, from_index, until, .. }| RestorablePeriod {
+            from,
+            from_index,
+            until,
+        })
+    };
     Ok(BackupStatus {
         saved: saved.map(|run| to_api(run, details.saved)),
         verified: verified.map(|run| to_api(run, details.verified)),
         on_shelf: saved_in_destination.map(|run| to_api(run, details.saved_in_destination)),
         verified_copy: details.verified_extra_copy.map(|source| to_api(source.run, Some(source))),
-        restorable: period.map(|RestorablePeriodRecord { from, from_index, until, .. }| RestorablePeriod {
-            from,
-            from_index,
-            until,
-        }),
+        restorable,
         failures: current_failures(view, consensus)?,
         destination,
         servers,
         log_index: None,
-        saved_by_host: hosts.to_api(),
+        only_on_servers: server_copies::are_only_on_servers(&saved_by_host, is_member),
+        saved_by_host,
+        server_copies,
         shared_directory: hosts.shared_directory,
     })
 }

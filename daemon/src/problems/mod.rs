@@ -29,7 +29,7 @@ mod two_voters;
 mod wording;
 
 use crate::acl::{AclGuard, Visibility, api_mode, is_enforced_anonymous, may_see_check_details};
-use crate::backup::{LastBackupRuns, read_failures};
+use crate::backup::{LastBackupRuns, are_backups_only_on_servers, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::MemberFault;
@@ -126,6 +126,7 @@ fn cluster_summary(
         leader: None,
         last_backup: None,
         last_backup_test: None,
+        backups_only_on_servers: false,
         acl: api_mode(view.acl_mode()?),
         links: Vec::new(),
     };
@@ -134,6 +135,8 @@ fn cluster_summary(
         cluster.leader = status.leader.as_ref().map(|leader| leader.name.clone());
         cluster.last_backup = reported.saved.map(|run| run.reported_at_ms);
         cluster.last_backup_test = reported.verified.map(|run| run.reported_at_ms);
+        cluster.backups_only_on_servers =
+            are_backups_only_on_servers(view, |id| status.members.iter().any(|member| member.id == id))?;
         cluster.links.clone_from(&facts.links);
     }
     Ok(cluster)
@@ -206,7 +209,7 @@ fn all_problems(
     found.extend(links::failover_problems(view, guard, &facts.datacenter)?);
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
-    found.extend(backups::settings_problems(view, &status.members)?);
+    found.extend(backups::unencrypted_destinations(view)?);
     found.extend(notifications.and_then(|record| cluster::undelivered_notifications(record.value, *now_ms)));
     found.extend(cert_expiries.problems(&status.node.name, *now_ms));
     found.extend(reboots::long_waits(&reboot::waiting_hosts(view)?, turn.as_ref(), *now_ms));

@@ -89,21 +89,17 @@ impl LogRetention {
     }
 
     /// Returns the segments to remove: always from the beginning of the log, so that it gets no gap. The newest one is always kept, because
-    /// the next one continues it. `archives` and `segments` are those of one history. `backups_ms` has the times of the cluster's backups,
-    /// which show how much time has passed since this log ended.
+    /// the next one continues it. `archives` and `segments` are those of one history.
     fn segments_to_remove<'s>(
         &self,
         archives: &[StoredArchive],
         segments: &'s [StoredSegment],
-        backups_ms: &[u64],
         now_ms: u64,
     ) -> Vec<&'s StoredSegment> {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
-        let log_end_ms = segments.last().map_or(0, |segment| segment.until_ms);
-        let later_backups_ms = backups_ms.iter().copied().filter(|time_ms| *time_ms > log_end_ms);
-        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).chain(later_backups_ms).collect();
+        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).collect();
         let expired_count =
             self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
         let all_but_newest = &segments[..segments.len().saturating_sub(1)];
@@ -193,12 +189,11 @@ fn is_bundle_with(bundle: &StoredSegment, single: &StoredSegment) -> bool {
         && single.last <= bundle.last
 }
 
-/// Removes and bundles old segments of one history. `backups_ms` has the times of the cluster's backups, if this host no longer writes the log.
+/// Removes and bundles old segments of one history.
 pub(crate) async fn prune_and_bundle(
     destination: &BackupLocation,
     history: &History,
     bounds: LogRetention,
-    backups_ms: &[u64],
     context: &Context,
 ) -> anyhow::Result<()> {
     let output = context.output;
@@ -206,11 +201,10 @@ pub(crate) async fn prune_and_bundle(
     let beyond_limits = if destination.is_shared_by_nodes() {
         Vec::new()
     } else {
-        bounds.segments_to_remove(&archives, &segments, backups_ms, now_ms())
+        bounds.segments_to_remove(&archives, &segments, now_ms())
     };
-    for segment in beyond_limits.into_iter().chain(already_bundled(&segments)) {
-        prune::remove(destination, &segment.name, output).await?;
-    }
+    let removed = beyond_limits.into_iter().chain(already_bundled(&segments));
+    prune::remove(destination, removed.map(|segment| segment.name.as_str()), output).await?;
     let (_, segments) = listing::of_history(destination, history, output).await?;
     for group in bundle_groups(&segments) {
         write_bundle(destination, group, context).await?;
@@ -235,10 +229,7 @@ async fn write_bundle(
     destination.fetch_each(&names, context, |number, file| bundle.add(names[number], &file)).await?;
     bundle.finish()?;
     draft.finish().await?;
-    for name in names {
-        prune::remove(destination, name, context.output).await?;
-    }
-    Ok(())
+    prune::remove(destination, names, context.output).await
 }
 
 /// The directory in which the node of this host writes.
@@ -307,7 +298,7 @@ fn segments_to_evict<'s>(
     let keep_nothing = LogRetention { keep_days: None, keep_mib: Some(0) };
     let mut evicted = Vec::new();
     let mut freed_bytes = 0;
-    for segment in keep_nothing.segments_to_remove(archives, segments, &[], 0) {
+    for segment in keep_nothing.segments_to_remove(archives, segments, 0) {
         evicted.push(segment);
         freed_bytes += segment.bytes;
         if freed_bytes >= bytes {
@@ -334,9 +325,7 @@ pub(crate) async fn ensure_space(
     if old_log == LogEvictionPolicy::RemoveIfDiskFull && dir.exists() {
         let (archives, segments) = listing::of_history(destination, history, output).await?;
         let evicted = segments_to_evict(&archives, &segments, space.missing_bytes(bytes));
-        for segment in &evicted {
-            prune::remove(destination, &segment.name, output).await?;
-        }
+        prune::remove(destination, evicted.iter().map(|segment| segment.name.as_str()), output).await?;
         if let Some(last) = evicted.last() {
             output.warn(&format!(
                 "the disk of {destination} is nearly full, so the log up to entry {} was removed",
@@ -410,7 +399,7 @@ mod tests {
         let segments = segments(5_000, None);
         let now_ms = segments[4_999].until_ms;
         let beyond = |keep_days, keep_mib| {
-            LogRetention { keep_days, keep_mib }.segments_to_remove(&archive(0, 5_000), &segments, &[], now_ms).len()
+            LogRetention { keep_days, keep_mib }.segments_to_remove(&archive(0, 5_000), &segments, now_ms).len()
         };
         assert_eq!(beyond(None, None), 0);
         assert_eq!(beyond(None, Some(0)), 4_999);
@@ -426,16 +415,11 @@ mod tests {
 
     /// Returns how many segments with these times, in days, are older than 30 days.
     fn expired_count(days: impl IntoIterator<Item = u64>, today: u64) -> usize {
-        expired_count_after_backups(days, &[], today)
-    }
-
-    fn expired_count_after_backups(days: impl IntoIterator<Item = u64>, backup_days: &[u64], today: u64) -> usize {
-        let backups_ms: Vec<u64> = backup_days.iter().map(|day| day * DAY_MS).collect();
         let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
         let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
         segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
         LogRetention { keep_days: Some(30), keep_mib: None }
-            .segments_to_remove(&archive(0, 5_000), &segments, &backups_ms, today * DAY_MS)
+            .segments_to_remove(&archive(0, 5_000), &segments, today * DAY_MS)
             .len()
     }
 
@@ -457,16 +441,10 @@ mod tests {
     }
 
     #[test]
-    fn the_log_of_a_former_leader_expires_while_other_servers_save_backups() {
-        assert_eq!(expired_count_after_backups(500..=510, &[505, 512, 519, 526, 533, 535], 535), 5);
-        assert_eq!(expired_count_after_backups(500..=510, &[505, 511], 535), 0, "the clock of this host is ahead");
-    }
-
-    #[test]
     fn no_limit_removes_the_log_after_the_newest_archive() {
         let segments = segments(40, None);
         let limits = LogRetention { keep_days: Some(0), keep_mib: Some(0) };
-        let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, &[], u64::MAX).len();
+        let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, u64::MAX).len();
         assert_eq!([removed(&[]), removed(&archive(0, 25)), removed(&archive(1, 1))], [0, 25, 0]);
     }
 

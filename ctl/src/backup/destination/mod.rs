@@ -4,6 +4,7 @@ pub(super) mod bucket;
 pub(crate) mod cluster_backups;
 pub(crate) mod history;
 pub(crate) mod listing;
+pub(super) mod local_disk;
 pub(crate) mod location;
 pub(super) mod log_end;
 pub(crate) mod log_retention;

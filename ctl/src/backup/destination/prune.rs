@@ -7,7 +7,10 @@ use super::{
     retention::RetentionPolicy,
 };
 use crate::{file, output::Output};
+use futures_util::future::try_join_all;
 use serde::Serialize;
+
+const CONCURRENT_REMOVALS: usize = 16;
 
 /// The decision about an archive.
 #[derive(Debug, Serialize)]
@@ -17,12 +20,29 @@ pub(crate) struct PruneDecision {
     pub(crate) archive: StoredArchive,
 }
 
-pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Output) -> anyhow::Result<()> {
+/// Removes files that may be gone already. They go roughly in their order, so an interruption leaves the later ones.
+pub(crate) async fn remove<'n>(
+    destination: &BackupLocation,
+    names: impl IntoIterator<Item = &'n str>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let names: Vec<&str> = names.into_iter().collect();
     match destination {
-        // Another run may have removed the file already.
-        BackupLocation::Path(dir) => file::remove_if_exists(&dir.join(name)),
-        BackupLocation::Bucket(address) => super::bucket::Bucket::open(address, output).await?.remove(name).await,
+        BackupLocation::Path(dir) => {
+            for name in names {
+                file::remove_if_exists(&dir.join(name))?;
+                // On a slow share, this would otherwise delay the next segment.
+                tokio::task::yield_now().await;
+            }
+        }
+        BackupLocation::Bucket(address) => {
+            for some in names.chunks(CONCURRENT_REMOVALS) {
+                let bucket = super::bucket::Bucket::open(address, output).await?;
+                try_join_all(some.iter().map(|name| bucket.remove(name))).await?;
+            }
+        }
     }
+    Ok(())
 }
 
 /// The files to remove: the archives that no rule keeps, and the log before the oldest remaining one. Each epoch is judged separately.
@@ -63,13 +83,8 @@ impl RetentionPlan {
     }
 
     pub(crate) async fn apply(&self, destination: &BackupLocation, output: Output) -> anyhow::Result<()> {
-        for archive in self.removed_archives() {
-            remove(destination, &archive.name, output).await?;
-        }
-        for segment in &self.segments {
-            remove(destination, &segment.name, output).await?;
-        }
-        Ok(())
+        remove(destination, self.removed_archives().map(|archive| archive.name.as_str()), output).await?;
+        remove(destination, self.segments.iter().map(|segment| segment.name.as_str()), output).await
     }
 }
 
@@ -78,7 +93,7 @@ fn oldest_kept_index(decisions: &[PruneDecision], epoch: u32) -> Option<u64> {
     kept.map(|decision| decision.archive.index).min()
 }
 
-/// Returns the first archive of each stretch of log without a gap. On a local disk, a stretch begins when its host becomes the leader, and the
+/// Returns the first archive of each stretch of log without a gap. A stretch begins when a server joins or has been away for long, and the
 /// days before its first weekly archive cannot be restored without this one.
 fn bases_of_log<'a>(newest_first: &'a [StoredArchive], segments: &[StoredSegment]) -> Vec<&'a StoredArchive> {
     let mut bases = Vec::new();
@@ -109,13 +124,9 @@ pub(crate) async fn remove_history(
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let (archives, segments) = listing::of_history(destination, history, output).await?;
     if !dry_run {
-        for segment in &segments {
-            remove(destination, &segment.name, output).await?;
-        }
+        remove(destination, segments.iter().map(|segment| segment.name.as_str()), output).await?;
         // The archives go last, so that an interrupted run can be repeated.
-        for archive in &archives {
-            remove(destination, &archive.name, output).await?;
-        }
+        remove(destination, archives.iter().map(|archive| archive.name.as_str()), output).await?;
     }
     Ok(archives.into_iter().map(|archive| PruneDecision { kept: false, archive }).collect())
 }
@@ -140,7 +151,7 @@ mod tests {
     #[test]
     fn the_first_archive_of_each_stretch_of_log_stays_as_long_as_the_weekly_ones() {
         let destination = BackupLocation::Path("b".into());
-        // This host has led from Tuesday the 1st to the 2nd, on the 4th and 5th, and from the 9th on.
+        // This host has archived the log from Tuesday the 1st to the 2nd, on the 4th and 5th, and from the 9th on.
         let files = [1, 2, 4, 5].into_iter().chain(9..=27).flat_map(|day: u64| {
             let log = format!("c/e0/log/{}-{}-202612{day:02}T140000Z-1b.kls", day * 10 + 1, day * 10 + 10);
             [(format!("c/e0/base/{}-202612{day:02}T034000Z-1b.kbs", day * 10), 1), (log, 1)]

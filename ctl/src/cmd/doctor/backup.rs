@@ -12,8 +12,9 @@ use crate::{
             log_retention::is_nearly_full,
             read_back::EpochInventory,
         },
+        job_assignment::keeps_own_backups,
     },
-    backup_conf::{BackupConf, CONF_PATH, ENV_BACKUP_OWN_COPY, FileAccess},
+    backup_conf::{BackupConf, FileAccess},
     cmd::snapshot::find_mistakes,
     context::Context,
     format::{duration::now_ms, shell},
@@ -43,7 +44,7 @@ const ARCHIVER_STOPPED_REMEDY: &str =
     "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
 /// The advice if the disk has no space for more log.
 const DISK_FULL_REMEDY: &str =
-    "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
+    "the disk of the backups is nearly full: free space there, or lower the setting backup.log_keep";
 
 fn destination(conf: &BackupConf) -> BackupLocation {
     BackupLocation::from_conf(conf).unwrap_or_else(|| BackupLocation::Path(DEFAULT_DIRECTORY.into()))
@@ -120,10 +121,9 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
         return None;
     }
     let is_learner = status.members.iter().any(|member| member.id == status.node.id && !member.voter);
-    if is_learner && conf.file_access == FileAccess::Readable && !conf.keeps_own_backups() {
-        let remedy = format!(
-            "in a second site, set {ENV_BACKUP_OWN_COPY}=yes in {CONF_PATH}, then run: systemctl restart konsul-archive"
-        );
+    if is_learner && conf.file_access == FileAccess::Readable && !keeps_own_backups(&destination) {
+        let remedy =
+            format!("in a second site, run: sudo konsulctl settings set --host {} backup.to=…", status.node.name);
         return Some(warning(
             CHECK_NAME,
             "this host has no vote and saves no backups, so all are lost with the voters",
@@ -150,7 +150,7 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
         Err(error) => return Some(problem(CHECK_NAME, format!("{error:#}"), RUNBOOK_HINT)),
     };
     // An own copy and a bucket must have the newest log, whichever node leads. Without a leader in the status, they are judged that way.
-    if conf.keeps_own_backups() || destination.is_shared_by_nodes() {
+    if keeps_own_backups(&destination) || destination.is_shared_by_nodes() {
         status.leader = None;
     }
     let remedy =
@@ -168,7 +168,7 @@ fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Opti
     {
         return Some(problem(
             CHECK_NAME,
-            format!("the log still goes to {running}, but {CONF_PATH} says {wanted}"),
+            format!("the log still goes to {running}, but the settings say {wanted}"),
             RESTART_REMEDY,
         ));
     }
@@ -223,19 +223,17 @@ fn restorable_period_finding(
 /// Reports the backup destination, and each mistake in the settings. Returns nothing on a host without the package.
 pub(super) fn check_settings(conf: &BackupConf) -> Vec<Finding> {
     const CHECK_NAME: &str = "backup settings";
-    const SETTINGS_REMEDY: &str = "correct the file, then run: systemctl restart konsul-archive konsul-notify";
+    const SETTINGS_REMEDY: &str = "correct that, then run: sudo systemctl restart konsul-archive";
     match conf.file_access {
         FileAccess::Missing => Vec::new(),
-        FileAccess::Denied => vec![unknown(CHECK_NAME, format!("this user may not read {CONF_PATH}"), SUDO_REMEDY)],
+        FileAccess::Denied => vec![unknown(CHECK_NAME, "this user may not read them", SUDO_REMEDY)],
         FileAccess::Readable => {
-            let wrong = find_mistakes(conf)
-                .into_iter()
-                .map(|mistake| problem(CHECK_NAME, format!("{CONF_PATH}: {mistake}"), SETTINGS_REMEDY));
+            let wrong = find_mistakes(conf).into_iter().map(|mistake| problem(CHECK_NAME, mistake, SETTINGS_REMEDY));
             let to = destination(conf);
             let found = if to.path().is_some_and(|dir| TEMP_DIRS.iter().any(|temporary| dir.starts_with(temporary))) {
                 problem(
                     CHECK_NAME,
-                    format!("{CONF_PATH}: {to} is a temporary directory, in which the services keep nothing"),
+                    format!("{to} is a temporary directory, in which the services keep nothing"),
                     SETTINGS_REMEDY,
                 )
             } else {
@@ -254,10 +252,10 @@ pub(super) fn check_encryption(conf: &BackupConf) -> Option<Finding> {
     }
     let recipients = Recipients::from_conf(conf);
     if recipients.is_empty() {
-        let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
+        let how = "the setting backup.recipient encrypts them";
         return Some(ok(CHECK_NAME, format!("off: a backup reveals every key; {how}")));
     }
-    let remedy = format!("install age, or correct the recipients in {CONF_PATH}");
+    let remedy = "install age, or correct the setting backup.recipient";
     Some(match recipients.check_accepted_by_age() {
         Ok(()) => ok(CHECK_NAME, "on"),
         Err(error) => problem(CHECK_NAME, format!("{error:#}"), remedy),

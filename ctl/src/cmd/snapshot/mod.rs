@@ -5,6 +5,7 @@ mod backup_before_restore;
 mod exact_command;
 mod follow;
 mod history;
+mod job;
 mod options;
 mod prune;
 mod report;
@@ -16,6 +17,7 @@ mod settings;
 mod show;
 mod verify;
 
+pub(crate) use backup::save_first_backup;
 pub(crate) use restore::{RestoreArgs, RestoreSafetyArgs};
 pub(crate) use save::SaveArgs;
 pub(crate) use settings::find_mistakes;
@@ -26,6 +28,8 @@ use crate::{
         archive::{age::ArchiveFile, consul, daemon::KonsuldRunner, format::ArchiveFormat},
         destination::location::BackupLocation,
     },
+    backup_conf::SettingsUser,
+    cluster::host_settings,
     context::Context,
     exit::Exit,
     output::journal,
@@ -50,7 +54,7 @@ pub(crate) enum SnapshotCommand {
     Save(SaveArgs),
     /// Back up the cluster now: save to the backup destination, test the archive, and remove old ones
     #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
-                            /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
+                            `konsulctl settings show`, unless options name others. The archive is tested before it is \
                             encrypted, and with --identity also afterwards. Without a --keep option, --keep-last 24 \
                             --keep-daily 7 --keep-weekly 5 apply, but not in the destination of \
                             konsul-backup.service, which removes old archives itself.\n\n\
@@ -88,7 +92,7 @@ pub(crate) enum SnapshotCommand {
     /// Archive the log continuously, for point-in-time recovery
     #[command(
         hide = true,
-        after_help = "konsul-archive.service runs this command on every node, and only one copies the log, usually the leader. \
+        after_help = "konsul-archive.service runs this command on every server. Only the leader writes to a bucket or a share. \
                       While it runs, `snapshot restore --at`, `snapshot get` and `snapshot diff` can use any \
                       point in time since the oldest archive.\n\n\
                       Examples:\n  konsulctl snapshot follow --to /var/lib/konsul-backup\n  \
@@ -143,9 +147,9 @@ pub(crate) enum SnapshotCommand {
     /// List the archives in a backup destination
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
-        /// Backup destination [default: as in /etc/konsul/backup.conf, or /var/lib/konsul-backup]
-        #[arg(value_name = "WHERE", default_value_t = BackupLocation::default_destination(), hide_default_value = true)]
-        destination: BackupLocation,
+        /// Backup destination [default: the setting backup.to, or /var/lib/konsul-backup]
+        #[arg(value_name = "WHERE")]
+        destination: Option<BackupLocation>,
     },
     /// Remove old archives from a backup destination
     #[command(
@@ -157,6 +161,12 @@ pub(crate) enum SnapshotCommand {
                       konsulctl snapshot prune s3://backups/konsul --of-cluster 8d2c9f0e-… --remove-all --dry-run"
     )]
     Prune(prune::PruneArgs),
+    /// Run the job of a backup unit with the cluster's settings
+    #[command(hide = true, after_help = "Examples:\n  konsulctl snapshot job saved")]
+    Job {
+        /// The job
+        job: job::Job,
+    },
 }
 
 impl SnapshotCommand {
@@ -167,8 +177,33 @@ impl SnapshotCommand {
             Self::Verify(_) => Some(BackupOperation::Verified),
             Self::Follow(_) => Some(BackupOperation::Log),
             Self::Report(report) => Some(report.job),
+            Self::Job { job: job::Job::Saved } => Some(BackupOperation::Saved),
+            Self::Job { job: job::Job::Verified } => Some(BackupOperation::Verified),
+            Self::Job { job: job::Job::Log } => Some(BackupOperation::Log),
             _ => None,
         }
+    }
+
+    /// Fetches the cluster's settings, unless the command needs none: a request would start a server that was stopped.
+    async fn load_settings(&self, context: &Context) -> anyhow::Result<()> {
+        let load = |user| host_settings::load(user, context);
+        let is_needed = match self {
+            // Without the recipients, these commands would write readable backups.
+            Self::Backup(_) => return Ok(load(SettingsUser::Command).await?),
+            Self::Save(save) if save.has_destination() => return Ok(load(SettingsUser::Command).await?),
+            Self::Follow(_) => return Ok(load(SettingsUser::Command).await?),
+            Self::Report(report) if report.is_about_failed_unit() => return Ok(load(SettingsUser::Service).await?),
+            Self::Get(_) | Self::Diff(_) | Self::Prune(_) => true,
+            Self::Restore(restore) => !restore.is_on_empty_host(),
+            Self::Verify(verify) => verify.needs_settings(),
+            Self::Inspect { file, .. } => file.path().is_none(),
+            Self::List { destination } => destination.as_ref().is_none_or(|location| location.path().is_none()),
+            Self::Save(_) | Self::Report(_) | Self::Status | Self::Job { .. } => false,
+        };
+        if is_needed && let Err(error) = load(SettingsUser::Command).await {
+            context.output.warn(&format!("Note: the cluster's backup settings are unknown: {error}"));
+        }
+        Ok(())
     }
 }
 
@@ -176,6 +211,11 @@ pub(crate) async fn run(snapshot: SnapshotCommand, context: &Context) -> anyhow:
     if let Some(job) = snapshot.scheduled_job() {
         journal::connect(job.as_str());
     }
+    Box::pin(snapshot.load_settings(context)).await?;
+    Box::pin(run_command(snapshot, context)).await
+}
+
+async fn run_command(snapshot: SnapshotCommand, context: &Context) -> anyhow::Result<Exit> {
     match snapshot {
         SnapshotCommand::Save(save) => Box::pin(save::run(save, context)).await,
         SnapshotCommand::Backup(backup) => Box::pin(backup::run(backup, context)).await,
@@ -189,7 +229,10 @@ pub(crate) async fn run(snapshot: SnapshotCommand, context: &Context) -> anyhow:
         SnapshotCommand::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
         SnapshotCommand::Report(args) => report::run(&args, context).await,
         SnapshotCommand::Status => report::show_status(context).await,
-        SnapshotCommand::List { destination } => show::list(&destination, context).await,
+        SnapshotCommand::List { destination } => {
+            show::list(&destination.unwrap_or_else(BackupLocation::default_destination), context).await
+        }
+        SnapshotCommand::Job { job } => Box::pin(job::run(job, context)).await,
         SnapshotCommand::Prune(prune) => prune::run(&prune, context).await,
     }
 }

@@ -13,13 +13,14 @@ use crate::{
         },
         job_assignment,
         recognition::DestinationRecords,
+        restorable_period,
     },
     context::Context,
     exit::{Exit, precondition_error, usage_error},
     output,
     terminal::prompt,
 };
-use konsul_api::{archive::BackupOperation, cluster::ClusterStatus};
+use konsul_api::cluster::ClusterStatus;
 
 /// `konsulctl snapshot prune`.
 #[derive(Debug, clap::Args)]
@@ -128,7 +129,7 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
     }
     if *scheduled
         && destination.is_shared_by_nodes()
-        && let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, destination, context).await?
+        && let Some(why) = job_assignment::skip_reason(destination, context).await?
     {
         return show::print_skip_reason(&why, context);
     }
@@ -164,7 +165,11 @@ pub(super) async fn prune_own_history(
     context: &Context,
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let records = Box::pin(DestinationRecords::fetch(destination, false, context)).await?;
-    apply_retention(destination, history, keep, records.as_ref(), dry_run, context).await
+    let decisions = apply_retention(destination, history, keep, records.as_ref(), dry_run, context).await?;
+    if records.is_some() && !dry_run {
+        restorable_period::report_if_shortened(destination, history, context).await;
+    }
+    Ok(decisions)
 }
 
 async fn apply_retention(

@@ -7,8 +7,7 @@ use crate::{
         report::{clear_failure, cluster_status, send_failure_cause},
     },
     backup_conf::BackupConf,
-    client::ApiRequest,
-    cluster::host_settings::{self, BACKUP_PATH},
+    cluster::{host_settings, problems::NO_OFF_HOST_BACKUP},
     context::Context,
     exit::Exit,
     format::duration::now_ms,
@@ -20,7 +19,7 @@ use konsul_api::{
         BackupDestination, BackupFailure, BackupOperation, BackupSettings, BackupStatus, CompletedBackup,
         RestorablePeriod,
     },
-    cluster::ClusterStatus,
+    cluster::{ClusterStatus, Member, MemberState},
 };
 
 /// `konsulctl snapshot report`.
@@ -35,6 +34,12 @@ pub(crate) struct ReportArgs {
     /// For the end of a unit: report a failure unless this is "success", or the job has reported one itself
     #[arg(long, value_name = "RESULT", hide = true)]
     service_result: Option<String>,
+}
+
+impl ReportArgs {
+    pub(super) fn is_about_failed_unit(&self) -> bool {
+        self.service_result.as_deref().is_some_and(|result| result != "success")
+    }
 }
 
 fn parse_kind(word: String) -> Result<BackupOperation, String> {
@@ -68,7 +73,7 @@ async fn report_unit_failure(kind: BackupOperation, result: &str, context: &Cont
     }
     // This includes the environment, because systemd may give no credentials to the command that ends a unit.
     let mistake = settings::find_mistakes(&BackupConf::read()).into_iter().next();
-    let hint = mistake.map_or_else(|| "its journal has the reason".to_owned(), |text| format!("backup.conf: {text}"));
+    let hint = mistake.unwrap_or_else(|| "its journal has the reason".to_owned());
     let cause = format!("the service has ended with the result {result}; {hint}");
     context.output.error(&cause);
     send_failure_cause(kind, &cause, context).await
@@ -89,20 +94,53 @@ fn describe_last_run(done: Option<&CompletedBackup>) -> String {
     }
 }
 
-fn describe(status: &BackupStatus) -> String {
-    let mut rows = destination_rows(status);
-    rows.push(("Saved", describe_last_run(status.saved.as_ref())));
-    rows.push(("Verified", describe_last_run(status.verified.as_ref())));
-    let has_failed = |job| status.failure(job).is_some();
-    let restorable = match &status.restorable {
+/// Describes the tested period of one destination. `failures` are those of the jobs that write there.
+fn describe_restorable(tested: Option<&RestorablePeriod>, failures: &[&BackupFailure]) -> String {
+    let has_failed = |job| failures.iter().any(|failure| failure.kind == job);
+    match tested {
         _ if has_failed(BackupOperation::Verified) => "unknown, because the weekly test has failed".to_owned(),
         _ if has_failed(BackupOperation::Saved) || has_failed(BackupOperation::Log) => {
             "unknown while a job fails".to_owned()
         }
         Some(period) => format!("{}, as last tested", describe_period(period)),
         None => "not checked yet; the weekly restore test finds the point-in-time recovery range".to_owned(),
-    };
-    rows.push(("Restorable", restorable));
+    }
+}
+
+/// Describes what the shared destination can restore, and what each server with its own backups can.
+fn restorable_rows(status: &BackupStatus, members: &[Member]) -> Vec<String> {
+    let mut rows = Vec::new();
+    let is_on_each_server = status.server_copies.iter().any(|copy| !is_second_site(status, &copy.node));
+    if !is_on_each_server {
+        let failures: Vec<_> =
+            status.failures.iter().filter(|failure| !is_second_site(status, &failure.node)).collect();
+        rows.push(describe_restorable(status.restorable.as_ref(), &failures));
+    }
+    for copy in &status.server_copies {
+        let is_down = members.iter().any(|member| member.name == copy.node && member.state == Some(MemberState::Down));
+        let failures: Vec<_> = status.failures.iter().filter(|failure| failure.node == copy.node).collect();
+        let text = if is_down {
+            "unknown, because it does not answer".to_owned()
+        } else {
+            describe_restorable(copy.restorable.as_ref(), &failures)
+        };
+        rows.push(if members.len() == 1 { text } else { format!("on {}: {text}", copy.node) });
+    }
+    rows
+}
+
+fn is_second_site(status: &BackupStatus, node: &str) -> bool {
+    status.settings_of(node).is_some_and(|settings| settings.own_copy)
+}
+
+fn describe(status: &BackupStatus, members: &[Member]) -> String {
+    let mut rows = destination_rows(status);
+    rows.push(("Saved", describe_last_run(status.saved.as_ref())));
+    rows.push(("Verified", describe_last_run(status.verified.as_ref())));
+    rows.extend(restorable_rows(status, members).into_iter().map(|text| ("Restorable", text)));
+    if status.only_on_servers {
+        rows.push(("Backups", NO_OFF_HOST_BACKUP.to_owned()));
+    }
     for BackupFailure { kind, node, since, cause } in &status.failures {
         let job = match kind {
             BackupOperation::Saved => "the backup",
@@ -131,13 +169,13 @@ fn destination_rows(status: &BackupStatus) -> Vec<(&'static str, String)> {
         let text = format!("{} has {destination}", server.node);
         if server.settings.own_copy {
             rows.push(("Own copy", text));
-        } else if Some(destination) != status.destination.as_ref() {
-            rows.push(("Differs", text));
         }
     }
     rows
 }
 
 pub(super) async fn show_status(context: &Context) -> anyhow::Result<Exit> {
-    context.send_and_print(&ApiRequest::get(BACKUP_PATH), describe).await
+    let status = cluster_status(context).await?;
+    let cluster: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    context.output.print_result(&status, || describe(&status, &cluster.members))
 }

@@ -22,6 +22,9 @@ const STORE_OK: u8 = 0;
 const STORE_BUSY: u8 = 1;
 const STORE_DOWN: u8 = 2;
 const STORE_SLOW: u8 = 3;
+/// Deletions get no response. The first one changes the state to the next.
+const STORE_HOLDS_DELETES: u8 = 4;
+const STORE_HAS_HELD_A_DELETE: u8 = 5;
 
 /// A proxy between the program and the store.
 struct FaultyProxy {
@@ -37,16 +40,16 @@ impl FaultyProxy {
         let shared = Arc::clone(&state);
         spawn(move || {
             for client in listener.incoming() {
-                let (client, state) = (client.unwrap(), shared.load(Ordering::SeqCst));
-                spawn(move || serve(client, store, state));
+                let (client, state) = (client.unwrap(), Arc::clone(&shared));
+                spawn(move || serve(client, store, &state));
             }
         });
         FaultyProxy { address, state }
     }
 }
 
-fn serve(mut client: TcpStream, store: SocketAddr, state: u8) {
-    match state {
+fn serve(mut client: TcpStream, store: SocketAddr, state: &AtomicU8) {
+    match state.load(Ordering::SeqCst) {
         STORE_DOWN => return,
         STORE_BUSY => {
             let mut some = [0; 4096];
@@ -56,6 +59,14 @@ fn serve(mut client: TcpStream, store: SocketAddr, state: u8) {
             return;
         }
         STORE_SLOW => sleep(Duration::from_secs(3)),
+        STORE_HOLDS_DELETES | STORE_HAS_HELD_A_DELETE => {
+            let mut first = [0];
+            if client.peek(&mut first).is_ok() && first == *b"D" {
+                state.store(STORE_HAS_HELD_A_DELETE, Ordering::SeqCst);
+                drop(copy(&mut client, &mut std::io::sink()));
+                return;
+            }
+        }
         _ => {}
     }
     let Ok(mut server) = TcpStream::connect(store) else { return };
@@ -78,18 +89,55 @@ impl Drop for KillOnDrop {
     }
 }
 
+fn start_archiver(bucket: &Bucket, proxy: &FaultyProxy, every: &str) -> KillOnDrop {
+    let mut follow = Command::new(konsulctl());
+    follow.current_dir(&bucket.cluster.dir).args(["snapshot", "follow", "--every", every, "--to", BUCKET_URL]);
+    follow
+        .env("KONSUL_HTTP_ADDR", crate::support::konsulctl::admin_socket(&bucket.cluster.nodes[0]))
+        .env("AWS_ENDPOINT_URL", format!("http://{}", proxy.address));
+    follow.env("AWS_SHARED_CREDENTIALS_FILE", "keys").env_remove("AWS_ACCESS_KEY_ID").stdin(Stdio::null());
+    KillOnDrop(follow.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+}
+
+/// Writes a key, and waits until the bucket has that entry.
+fn write_until_archived(bucket: &mut Bucket) {
+    let node = &bucket.cluster.nodes[0];
+    assert!(node.client().put("count", "", b"").unwrap().is_true());
+    let index = node.get("/v1/kv/count").unwrap().json::<Value>()[0]["ModifyIndex"].as_u64();
+    wait_until("the write is in the bucket", || {
+        let last = |name: &String| name.split_once("/log/")?.1.split('-').nth(1)?.parse::<u64>().ok();
+        let archived = bucket.objects().keys().filter_map(last).max();
+        ensure(archived >= index, format!("{archived:?} of {index:?}"))
+    });
+}
+
+#[test]
+fn new_segments_arrive_while_the_deletion_of_bundled_ones_hangs() {
+    let mut bucket = Bucket::start();
+    let proxy = FaultyProxy::start(&bucket.moto.startup_info.endpoint);
+    proxy.state.store(STORE_HOLDS_DELETES, Ordering::SeqCst);
+    let _follow = start_archiver(&bucket, &proxy, "1ms");
+    wait_until("the first archive", || ensure(!bucket.objects().is_empty(), String::new()));
+    // The first bundle is due after about 900 segments.
+    for round in 0.. {
+        if proxy.state.load(Ordering::SeqCst) == STORE_HAS_HELD_A_DELETE {
+            break;
+        }
+        assert!(round < 200, "no segment was deleted");
+        for _ in 0..50 {
+            assert!(bucket.cluster.nodes[0].client().put("count", "", b"").unwrap().is_true());
+            sleep(Duration::from_millis(20));
+        }
+        write_until_archived(&mut bucket);
+    }
+    write_until_archived(&mut bucket);
+}
+
 #[test]
 fn the_archived_log_is_complete_after_an_outage_of_the_object_store() {
     let mut bucket = Bucket::start();
     let line = FaultyProxy::start(&bucket.moto.startup_info.endpoint);
-    let node = &bucket.cluster.nodes[0];
-    let mut follow = Command::new(konsulctl());
-    follow.current_dir(&bucket.cluster.dir).args(["snapshot", "follow", "--every", "1s", "--to", BUCKET_URL]);
-    follow
-        .env("KONSUL_HTTP_ADDR", crate::support::konsulctl::admin_socket(node))
-        .env("AWS_ENDPOINT_URL", format!("http://{}", line.address));
-    follow.env("AWS_SHARED_CREDENTIALS_FILE", "keys").env_remove("AWS_ACCESS_KEY_ID").stdin(Stdio::null());
-    let _follow = KillOnDrop(follow.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let _follow = start_archiver(&bucket, &line, "1s");
     wait_until("the first archive", || ensure(!bucket.objects().is_empty(), String::new()));
 
     let node = &bucket.cluster.nodes[0];

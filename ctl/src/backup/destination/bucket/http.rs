@@ -3,14 +3,14 @@
 //! Each request has its own connection, because a backup consists of few, large requests. Every request may be sent twice: reads, parts,
 //! deletes, and writes whose first outcome the caller can check.
 
-use super::progress::TransferProgress;
+use super::{progress::TransferProgress, xml_element_text};
 use crate::client::{connection, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{StatusCode, Uri, header::CONTENT_TYPE, http::response::Parts};
 use konsul_api::{error::error_and_causes, error::root_cause_text};
-use konsul_net::{RequestForm, WebProxy};
+use konsul_net::{ProxyRefusal, RequestForm, WebProxy};
 use object_store::{
     ClientOptions,
     client::{
@@ -31,6 +31,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of a response, larger than any that is requested.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The error codes of S3 with the status 400 that concern the keys or their region.
+const KEY_ERROR_CODES: [&str; 6] = [
+    "AuthorizationHeaderMalformed",
+    "CredentialsNotSupported",
+    "ExpiredToken",
+    "InvalidToken",
+    "InvalidTokenId",
+    "TokenRefreshRequired",
+];
+/// The error codes with the status 403 that other keys would get, too. Ceph sends the first one for a full bucket.
+const OTHER_FORBIDDEN_CODES: [&str; 2] = ["QuotaExceeded", "RequestTimeTooSkewed"];
 
 #[derive(Debug, Clone)]
 pub(super) struct Connector {
@@ -76,7 +87,7 @@ impl HttpService for HttpTransport {
         let uri = request.uri().clone();
         if self.connector.is_metadata_disabled && self.connector.is_metadata(&uri) {
             let why = "there are no keys, and AWS_EC2_METADATA_DISABLED forbids those of the instance";
-            return Err(HttpError::new_boxed(HttpErrorKind::Unknown, why.into()));
+            return Err(HttpError::new(HttpErrorKind::Unknown, MetadataFailure(why.to_owned())));
         }
         let response = time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
         let response = response.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
@@ -92,6 +103,10 @@ impl HttpService for HttpTransport {
                 {
                     return Err(HttpError::new(HttpErrorKind::Unknown, refusal));
                 }
+                if let Some(stalled) = StalledUpload::from_response(head.status, &body) {
+                    self.connector.progress.report_retry(host, &stalled.to_string());
+                    return Err(HttpError::new(HttpErrorKind::Request, stalled));
+                }
                 if head.status.is_server_error() || head.status == StatusCode::TOO_MANY_REQUESTS {
                     self.connector.progress.report_retry(host, &format!("answers {}", head.status));
                 }
@@ -99,7 +114,9 @@ impl HttpService for HttpTransport {
                 Ok(HttpResponse::from_parts(head, body))
             }
             Err(error) if error.kind() == HttpErrorKind::Unknown => Err(error),
-            Err(error) if self.connector.is_metadata(&uri) => Err(HttpError::new(HttpErrorKind::Unknown, error)),
+            Err(error) if self.connector.is_metadata(&uri) => {
+                Err(HttpError::new(HttpErrorKind::Unknown, MetadataFailure(root_cause_text(&error))))
+            }
             Err(error) => {
                 self.connector.progress.report_retry(host, &root_cause_text(&error));
                 // An error of this kind is retried for every method.
@@ -119,24 +136,38 @@ pub(super) struct Refusal {
 
 impl Refusal {
     fn from_response(status: StatusCode, body: &[u8]) -> Option<Self> {
-        let is_refusal = [StatusCode::BAD_REQUEST, StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
-        is_refusal.then(|| Self { status, body: String::from_utf8_lossy(body).into_owned() })
-    }
-
-    pub(super) fn is_cause_of(error: &object_store::Error) -> bool {
-        error_and_causes(error).any(|error| error.is::<Self>())
+        let body = String::from_utf8_lossy(body).into_owned();
+        let code = xml_element_text(&body, "Code");
+        let is_refusal = match status {
+            StatusCode::BAD_REQUEST => body.is_empty() || code.is_some_and(|code| KEY_ERROR_CODES.contains(&code)),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                code.is_none_or(|code| !OTHER_FORBIDDEN_CODES.contains(&code))
+            }
+            _ => false,
+        };
+        is_refusal.then_some(Self { status, body })
     }
 }
 
+/// The store has given up waiting for the body of a request. Amazon's SDKs repeat such a request.
 #[derive(Debug, thiserror::Error)]
-#[error("the web proxy answers {0}; check its password and its rules")]
-pub(super) struct ProxyRefusal(StatusCode);
+#[error("the store has not received the whole request in time")]
+struct StalledUpload;
 
-impl ProxyRefusal {
-    pub(super) fn cause_of(error: &object_store::Error) -> Option<&Self> {
-        error_and_causes(error).find_map(|error| error.downcast_ref())
+impl StalledUpload {
+    fn from_response(status: StatusCode, body: &[u8]) -> Option<Self> {
+        if status != StatusCode::BAD_REQUEST {
+            return None;
+        }
+        let body = String::from_utf8_lossy(body);
+        matches!(xml_element_text(&body, "Code"), Some("RequestTimeout" | "IncompleteBody")).then_some(Self)
     }
 }
+
+/// The instance's metadata service, the last source of keys, cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct MetadataFailure(String);
 
 /// The server does not support a feature that the request uses, so a retry is useless.
 #[derive(Debug, thiserror::Error)]
@@ -170,7 +201,11 @@ impl HttpTransport {
         let proxy = if self.connector.is_on_this_machine(request.uri()) { &direct } else { &self.connector.proxy };
         let stream = connection::connect_external(request.uri(), proxy, CONNECT_TIMEOUT, || self.tls()).await;
         let (stream, form) = stream.map_err(|error| match error.downcast::<io::Error>() {
-            Ok(error) => HttpError::new(HttpErrorKind::Connect, error),
+            Ok(error) => match error.downcast::<ProxyRefusal>() {
+                Ok(refusal) if refusal.is_temporary() => HttpError::new(HttpErrorKind::Connect, refusal),
+                Ok(refusal) => HttpError::new(HttpErrorKind::Unknown, refusal),
+                Err(error) => HttpError::new(HttpErrorKind::Connect, error),
+            },
             Err(error) => HttpError::new_boxed(HttpErrorKind::Unknown, error.into()),
         })?;
         let request = form.apply(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
@@ -195,5 +230,30 @@ impl HttpTransport {
         }
         let config = tls::config_for_external_servers()?;
         Ok(self.tls.get_or_init(|| config).clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_about_the_keys_count_as_rejected_keys() {
+        for (status, code, is_about_keys, is_repeated) in [
+            (400, "ExpiredToken", true, false),
+            (400, "", true, false),
+            (403, "SignatureDoesNotMatch", true, false),
+            (403, "", true, false),
+            (400, "RequestTimeout", false, true),
+            (400, "EntityTooLarge", false, false),
+            (403, "QuotaExceeded", false, false),
+            (403, "RequestTimeTooSkewed", false, false),
+            (404, "NoSuchBucket", false, false),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            let body = if code.is_empty() { String::new() } else { format!("<Error><Code>{code}</Code></Error>") };
+            assert_eq!(Refusal::from_response(status, body.as_bytes()).is_some(), is_about_keys, "{status} {code}");
+            assert_eq!(StalledUpload::from_response(status, body.as_bytes()).is_some(), is_repeated, "{code}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! A bucket of an object store with the S3 API. Archives are written once, and fetched as a whole.
 //!
-//! The library `object_store` signs requests, retries them and finds keys. Region, endpoint and keys come from the environment, `backup.conf`
+//! The library `object_store` signs requests, retries them and finds keys. Region, endpoint and keys come from the environment, the settings
 //! and the files that all S3 programs read. If a store rejects a feature that not all stores support, the request is repeated
 //! without it.
 
@@ -10,11 +10,14 @@ mod progress;
 mod region;
 mod variables;
 
+pub(crate) use credentials::{add_keys_of_service_file, keys_in_file};
+
 use crate::{exit::precondition_error, file::ScratchFile, output::Output};
 use anyhow::{Context as _, anyhow};
 use futures_util::TryStreamExt as _;
-use http::{ProxyRefusal, Refusal, UnsupportedFeature};
-use konsul_api::number::to_u64;
+use http::{MetadataFailure, Refusal, UnsupportedFeature};
+use konsul_api::{error::error_and_causes, number::to_u64, sync::lock};
+use konsul_net::{ProxyRefusal, WebProxy};
 use object_store::{
     BackoffConfig, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
@@ -26,7 +29,7 @@ use std::{
     io::{Read as _, Seek as _, SeekFrom},
     path::Path,
     str::FromStr,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use variables::BucketEnvironment;
@@ -42,7 +45,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum number of times a write is started again, each time in another way.
 const WRITE_ATTEMPTS_MAX: usize = 5;
 
-const KEYS_HINT: &str = "keys and region come from AWS_… or AWS_SHARED_CREDENTIALS_FILE, else from the instance";
+const KEYS_HINT: &str = "keys come from the setting backup.credentials or from AWS_… variables, else from the instance";
 
 /// `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,8 +80,30 @@ impl fmt::Display for BucketAddress {
 #[error("{0}")]
 pub(crate) struct CredentialsRejected(String);
 
+/// The bucket that was opened last. Opening one loads the CAs, and may ask the instance's metadata service for the region and the keys.
+static LAST_OPENED: Mutex<Option<(BucketAccess, Bucket)>> = Mutex::new(None);
+
+/// The settings with which a bucket was opened. It is opened again if one of them changes.
+#[derive(PartialEq, Eq)]
+struct BucketAccess {
+    bucket: String,
+    store_settings: [Option<String>; 6],
+    proxy: WebProxy,
+}
+
+impl BucketAccess {
+    fn of(bucket: &str) -> anyhow::Result<Self> {
+        use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
+        let variables = BucketEnvironment::for_bucket(bucket);
+        let builder = credentials::add_access_keys(variables.builder(), &variables)?;
+        let keys = [Endpoint, S3Endpoint, Region, AccessKeyId, SecretAccessKey, Token];
+        let store_settings = keys.map(|key| builder.get_config_value(&key));
+        Ok(Self { bucket: bucket.to_owned(), store_settings, proxy: variables.web_proxy()? })
+    }
+}
+
 /// An open bucket, restricted to a prefix.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Bucket {
     /// Adds a checksum to every write, because a bucket with Object Lock accepts nothing else.
     store: AmazonS3,
@@ -118,11 +143,24 @@ enum ObjectComparison {
 }
 
 impl Bucket {
-    /// Opens a bucket without sending a request.
+    /// Returns the open bucket if the settings are unchanged, and else opens it.
     pub(crate) async fn open(address: &BucketAddress, output: Output) -> anyhow::Result<Self> {
+        let access = BucketAccess::of(&address.bucket)?;
+        if let Some((last_access, last)) = lock(&LAST_OPENED).as_ref()
+            && *last_access == access
+        {
+            return Ok(Self { address: address.clone(), ..last.clone() });
+        }
+        let bucket = Self::connect(address, RETRY_TIME_MAX, output).await?;
+        *lock(&LAST_OPENED) = Some((access, bucket.clone()));
+        Ok(bucket)
+    }
+
+    /// Opens a bucket without sending a request to it. A failed request is repeated for up to `retry_time`.
+    pub(crate) async fn connect(address: &BucketAddress, retry_time: Duration, output: Output) -> anyhow::Result<Self> {
         let backoff = BackoffConfig { init_backoff: INITIAL_BACKOFF, ..BackoffConfig::default() };
         // Only the time limits the retries, not their number.
-        let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
+        let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: retry_time };
         let variables = BucketEnvironment::for_bucket(&address.bucket);
         let builder = variables.builder();
         variables::check_endpoint(&builder)?;
@@ -366,13 +404,14 @@ impl Bucket {
     /// [`CredentialsRejected`] if the store has refused the keys.
     fn describe_error(&self, name: &str, error: object_store::Error) -> anyhow::Error {
         let at = if name.is_empty() { self.address.to_string() } else { format!("{}/{name}", self.address) };
-        if let Some(refusal) = ProxyRefusal::cause_of(&error) {
+        // The region or the keys of the instance may be the cause, so the next request finds them anew.
+        *lock(&LAST_OPENED) = None;
+        if let Some(refusal) = error_and_causes(&error).find_map(|cause| cause.downcast_ref::<ProxyRefusal>()) {
             return anyhow!("{at}: {refusal}");
         }
         let words = words_of_store(&error.to_string());
-        // Ceph refuses a write to a full bucket with the same status as wrong keys.
-        let is_full = words.as_ref().is_some_and(|words| words.starts_with("QuotaExceeded"));
-        let are_keys_rejected = Refusal::is_cause_of(&error) && !is_full;
+        let are_keys_rejected = error_and_causes(&error).any(|cause| cause.is::<Refusal>());
+        let lacks_keys = error_and_causes(&error).any(|cause| cause.is::<MetadataFailure>());
         let text = match (&error, words) {
             (object_store::Error::AlreadyExists { .. }, _) => {
                 return precondition_error(format!("{at} exists already, and existing objects are never overwritten"));
@@ -386,7 +425,8 @@ impl Bucket {
             (object_store::Error::NotFound { .. }, _) => {
                 format!("{at} does not exist; `snapshot list` shows the archives")
             }
-            (_, Some(_) | None) => format!("{at}: {error}; {KEYS_HINT}"),
+            _ if are_keys_rejected || lacks_keys => format!("{at}: {error}; {KEYS_HINT}"),
+            (_, Some(_) | None) => format!("{at}: {error}"),
         };
         if are_keys_rejected { CredentialsRejected(text).into() } else { anyhow!(text) }
     }

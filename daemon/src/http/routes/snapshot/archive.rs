@@ -457,6 +457,8 @@ async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>,
         backup::record_settings(consensus, settings).await?;
     } else if let Some(observed) = &reported.observed {
         backup::record_observation(consensus, observed, context.host.clock.wall().as_millis()).await?;
+    } else if reported.kind == BackupOperation::Log && reported.restorable.is_some() {
+        backup::record_shortened_period(consensus, &reported).await?;
     } else {
         record_job_report(context, reported).await?;
     }
