@@ -47,6 +47,9 @@ pub struct KeyChange {
 pub struct ChangeGroup {
     /// The number of keys.
     pub keys: u64,
+    /// How many of them were created, if others were changed. The kind of such a group is `changed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<u64>,
     /// The first keys in their order.
     pub names: Vec<String>,
     /// The prefix that contains all of them.

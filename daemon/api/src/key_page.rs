@@ -19,6 +19,9 @@ pub struct KeySummary {
     pub name: String,
     /// The whole key.
     pub key: String,
+    /// The key if it is not UTF-8, else absent. `key` and `next` then contain replacement characters.
+    #[serde(with = "crate::bytes64", default, skip_serializing_if = "Vec::is_empty")]
+    pub key_base64: Vec<u8>,
     /// Whether this is a prefix. The following fields are then 0 or `null`.
     pub is_folder: bool,
     /// The size of the value in bytes.
@@ -35,4 +38,7 @@ pub struct KeySummary {
     pub writer: Option<ChangeAuthor>,
     /// The session that holds the lock.
     pub lock: Option<String>,
+    /// Whether the history keeps no old values of this key. Absent if it does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_history: bool,
 }

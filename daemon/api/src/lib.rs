@@ -13,6 +13,7 @@
 
 pub mod acl;
 pub mod agent;
+pub mod app;
 pub mod archive;
 pub mod audit;
 pub mod availability;
@@ -45,7 +46,9 @@ pub mod quote;
 mod reason;
 pub mod reboot;
 pub mod recover;
+pub mod restart_impact;
 pub mod session;
+pub mod settings;
 pub mod sync;
 pub mod text;
 pub mod text_formats;

@@ -7,6 +7,7 @@ use crate::clock::Clock;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
 use konsul_state::{
     ANONYMOUS_ACCESSOR, Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service,
+    is_host_accessor,
 };
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ fn describe_token(accessor: &[u8; 16]) -> String {
         ANONYMOUS_ACCESSOR => "anonymous token".to_owned(),
         LINK_POLICY_ACCESSOR => "the policy of the link".to_owned(),
         LINKED_CLIENT_ACCESSOR => "the token".to_owned(),
+        accessor if is_host_accessor(&accessor) => "this host".to_owned(),
         accessor => format!("token with AccessorID '{}'", Uuid::from_bytes(accessor)),
     }
 }
@@ -50,7 +52,9 @@ fn grant_advice(accessor: &[u8; 16], missing: &MissingPermission) -> String {
     let Some(option) = missing.grant_option() else { return String::new() };
     match *accessor {
         LINK_POLICY_ACCESSOR | LINKED_CLIENT_ACCESSOR | NO_ACCESSOR => String::new(),
-        ANONYMOUS_ACCESSOR => format!("; `sudo konsulctl acl token create {option}` creates a token with it"),
+        accessor if accessor == ANONYMOUS_ACCESSOR || is_host_accessor(&accessor) => {
+            format!("; `sudo konsulctl acl token create {option}` creates a token with it")
+        }
         accessor => format!("; `sudo konsulctl acl token update {} {option}` grants it", Uuid::from_bytes(accessor)),
     }
 }
@@ -267,6 +271,15 @@ impl AclGuard {
     pub fn allows(&self, resource: Resource, name: &[u8], level: Level) -> bool {
         let Some(Enforcement { token, .. }) = &self.0 else { return true };
         token.permissions.allows(resource, name, level)
+    }
+
+    /// Like `allows`, for every key with this prefix.
+    pub fn allows_key_tree(&self, prefix: &[u8], level: Level) -> bool {
+        let Some(Enforcement { token, .. }) = &self.0 else { return true };
+        if level == Level::Write {
+            return token.permissions.allows_deleting_tree(prefix);
+        }
+        token.permissions.allows_reading_tree(Resource::Key, prefix) && self.allows(Resource::Key, prefix, level)
     }
 
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.

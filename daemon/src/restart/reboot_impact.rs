@@ -4,6 +4,9 @@
 use crate::checks::{awaits_rare_report, checks_with_host, instance_state, is_maintenance};
 use konsul_api::availability::{Baseline, InstanceFacts, InstanceState, Obstacle, Rollout, Stop};
 use konsul_api::kv::{JobRun, RESTART_TURN_PREFIX, RolloutRecord};
+use konsul_api::number::to_u64;
+use konsul_api::restart_impact::ServiceImpact;
+use konsul_api::unit_report::{UnitState, holder_of};
 use konsul_state::{Check, CheckStatus, RegistrationOrigin, Row, StateError, View, fields};
 use std::collections::BTreeMap;
 
@@ -13,6 +16,8 @@ pub struct RebootImpact {
     pub obstacle: Option<String>,
     /// The services and tags that no other host serves.
     pub interruptions: Vec<String>,
+    /// The holder units whose services have to move first.
+    pub active_holders: Vec<String>,
 }
 
 /// What worked on a host before its reboot.
@@ -60,6 +65,27 @@ fn read_instances<'v>(
     Ok(instances)
 }
 
+/// The holder unit of a pair.
+struct Holder<'v> {
+    unit: &'v str,
+    is_active: bool,
+}
+
+fn local_holder<'v>(view: &'v View, host: &str, service: &str) -> Result<Option<Holder<'v>>, StateError> {
+    for instance in view.services_of_node(host)?.iter().filter(|row| row.value.name.eq_ignore_ascii_case(service)) {
+        // The host signals the unit that the output names, so a check whose output a client may write does not count.
+        for check in view.checks_of_instance(host, instance.value.id)?.iter().filter(|row| row.value.kind == "unit") {
+            if let Some(unit) = holder_of(check.value.output) {
+                return Ok(Some(Holder {
+                    unit,
+                    is_active: UnitState::of(check.value.output) == Some(UnitState::Active),
+                }));
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the rollout locks, by the name of their service in lower case.
 fn rollouts(view: &View) -> Result<BTreeMap<String, Rollout>, StateError> {
     let mut rollouts = BTreeMap::new();
@@ -87,6 +113,19 @@ fn running_job(view: &View, host: &str) -> Result<Option<String>, StateError> {
     Ok(None)
 }
 
+/// Returns the effect of a reboot on each service of a host.
+pub fn service_impacts(view: &View, host: &str) -> Result<Vec<ServiceImpact>, StateError> {
+    let stop = Stop { host, is_automatic: false, rebooting_host: None };
+    let mut impacts = Vec::new();
+    for name in local_services(view, host)?.into_values() {
+        let instances = read_instances(view, name, |_| false)?;
+        let others = instances.iter().filter(|instance| !instance.is_on(host) && instance.state.works()).count();
+        let interrupted = stop.interruptions(name, &instances);
+        impacts.push(ServiceImpact { name: name.to_owned(), others: to_u64(others), interrupted });
+    }
+    Ok(impacts)
+}
+
 impl RebootImpact {
     /// Reports one obstacle, in this order: a maintenance (only if the timer asks, which is `is_automatic`), the first obstacle of a
     /// service with all services that have the same one, or a running job.
@@ -95,11 +134,21 @@ impl RebootImpact {
         let stop = Stop { host, is_automatic, rebooting_host: None };
         let rollouts = rollouts(view)?;
         let mut interruptions = Vec::new();
+        let mut active_holders = Vec::new();
         let mut blocked: Vec<(Obstacle, &str)> = Vec::new();
         for (lowercase, name) in local_services(view, host)? {
             let instances = read_instances(view, name, |_| false)?;
             interruptions.extend(stop.interruptions(name, &instances));
-            if let Some(obstacle) = stop.obstacle(&instances, rollouts.get(&lowercase)) {
+            let mut obstacle = stop.obstacle(&instances, rollouts.get(&lowercase));
+            if let Some(holder) = local_holder(view, host, name)? {
+                obstacle = obstacle.or_else(|| stop.obstacle_of_pair(&instances, holder.is_active));
+                let has_standby =
+                    instances.iter().any(|other| !other.is_on(host) && other.state == InstanceState::Standby);
+                if holder.is_active && (has_standby || obstacle.is_some()) {
+                    active_holders.push(holder.unit.to_owned());
+                }
+            }
+            if let Some(obstacle) = obstacle {
                 blocked.push((obstacle, name));
             }
         }
@@ -111,7 +160,7 @@ impl RebootImpact {
         } else {
             running_job(view, host)?.map(|key| format!("the job {key} is running on {host}"))
         };
-        Ok(RebootImpact { obstacle, interruptions })
+        Ok(RebootImpact { obstacle, interruptions, active_holders })
     }
 }
 

@@ -122,7 +122,7 @@ fn sample(route: &Route, ids: &Ids) -> (String, String) {
         "/v1/health/state/{state}" => "any",
         "/v1/health/service/{service}" | "/v1/health/checks/{service}" | "/v1/catalog/service/{service}" => "web-hush",
         "/v1/health/node/{node}" | "/v1/catalog/node/{node}" | "/v1/catalog/node-services/{node}" => "host-hush",
-        "/v1/session/node/{node}" => "host-hush",
+        "/v1/session/node/{node}" | "/v1/cluster/restart-impact/{node}" => "host-hush",
         "/v1/agent/service/maintenance/{id}" => "hush?enable=true",
         "/v1/agent/check/deregister/{id}" | "/v1/agent/check/pass/{id}" | "/v1/agent/check/warn/{id}" => "ttl-hush",
         "/v1/agent/check/fail/{id}" | "/v1/agent/check/update/{id}" => "ttl-hush",

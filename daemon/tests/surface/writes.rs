@@ -67,8 +67,14 @@ fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader:
         // By default, this route waits for more entries.
         path += "?every=1ms";
     }
+    if (route.method, route.template()) == (Method::Delete, "/v1/cluster/keys/{key}") {
+        path += "?unchanged-since=1000000";
+    }
     let body = match (route.method, route.template()) {
         (Method::Get | Method::Delete, _) | (Method::Put | Method::Post, "/v1/cluster/snapshot") => None,
+        (Method::Post, "/v1/cluster/allow" | "/v1/cluster/withdraw") => {
+            Some(br#"{"node":"nobody","apps":["web"]}"#.to_vec())
+        }
         // A valid request would create a CA.
         (Method::Post, "/v1/cluster/join-token") => Some(br#"{"ttl":"1s"}"#.to_vec()),
         (Method::Post, "/v1/cluster/ca/rotate" | "/v1/cluster/links") => None,
@@ -166,6 +172,7 @@ fn expected_status(route: &Route) -> u16 {
     match (route.method, route.template()) {
         (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/links") => 400,
         (Method::Post, "/v1/cluster/ca/rotate") => 409,
+        (Method::Post, "/v1/cluster/allow" | "/v1/cluster/withdraw") => 404,
         (_, "/v1/cluster/join-token/{id}" | "/v1/cluster/links/{datacenter}") => 404,
         (Method::Post, "/v1/identity/tenant/{tenant}") => 409,
         // There is no tenant.

@@ -9,7 +9,8 @@ mod tests;
 use crate::http::route::{ErrorFormat, Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, link, migration,
-    operator, overview, prepared_query, probes, problems, prometheus, reboot, session, snapshot, status, txn, ui,
+    operator, overview, prepared_query, probes, problems, prometheus, reboot, restart_impact, session, settings,
+    snapshot, status, txn, ui,
 };
 use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
@@ -34,6 +35,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     overview::ROUTES,
     problems::ROUTES,
     kv::key_page::ROUTES,
+    restart_impact::ROUTES,
     event::ROUTES,
     acl::ROUTES,
     acl::login::ROUTES,
@@ -43,6 +45,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     snapshot::archive::ROUTES,
     snapshot::log::ROUTES,
     cluster::join_token::ROUTES,
+    settings::ROUTES,
     link::ROUTES,
     link::internal::ROUTES,
     cluster::sessions::ROUTES,
@@ -50,6 +53,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     cluster::ca::ROUTES,
     cluster::init_or_join::ROUTES,
     cluster::membership::ROUTES,
+    cluster::grants::ROUTES,
     operator::raft::ROUTES,
     operator::autopilot::ROUTES,
     migration::ROUTES,

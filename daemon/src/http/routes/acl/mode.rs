@@ -39,7 +39,11 @@ impl Object<'_> for PermissionCheck {
     const IGNORES_UNKNOWN: bool = true;
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        list.field("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
+        list.field(
+            "Resource",
+            &mut self.resource,
+            "The kind of resource: key, service, node, …; key_prefix stands for every key below the segment.",
+        );
         list.schema_only_enum_field("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
         list.field("Segment", &mut self.segment, "The name of the resource.");
     }
@@ -204,6 +208,9 @@ pub(super) async fn evaluate_token_permissions(
         // The service mesh does not exist here, so nothing about it is allowed.
         if ["intention", "mesh", "peering"].contains(&check.resource.as_str()) {
             check.allow = false;
+        } else if check.resource == "key_prefix" {
+            let (_, level) = parse_permission("key", &check.access)?;
+            check.allow = guard.allows_key_tree(check.segment.as_bytes(), level);
         } else {
             let (resource, level) = parse_permission(&check.resource, &check.access)?;
             check.allow = guard.allows(resource, check.segment.as_bytes(), level);

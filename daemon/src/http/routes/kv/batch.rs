@@ -148,7 +148,7 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
 
 /// Refuses a batch that deletes values which the history cannot keep. This is not decided when the batch is applied, because the entry of a
 /// batch has no place for it. If other clients delete many values at the same moment, some may still be lost.
-async fn check_undoable(
+pub(super) async fn check_undoable(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     batch: &KvBatch<'_>,

@@ -6,6 +6,7 @@ use konsul_api::history::{
     AuthorKind, ChangeAuthor, ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue,
 };
 use konsul_api::kv::NOTIFICATIONS_KEY;
+use konsul_api::number::to_u64;
 use konsul_state::{Author, ChangeKind, ChangeMark, StateError, View, WriteInfo};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -30,6 +31,7 @@ struct GroupedChanges<'v> {
     newest: konsul_state::KeyChange<'v>,
     oldest: konsul_state::KeyChange<'v>,
     keys: BTreeSet<&'v [u8]>,
+    created: BTreeSet<&'v [u8]>,
 }
 
 impl<'v> NewestChangeGroups<'v> {
@@ -43,14 +45,16 @@ impl<'v> NewestChangeGroups<'v> {
         if let Some(group) = self.items.last_mut()
             && group.should_include(&change)
         {
-            group.keys.insert(change.key);
-            group.oldest = change;
+            group.include(change);
             return ControlFlow::Continue(());
         }
         if self.items.len() == self.count_max {
             return ControlFlow::Break(());
         }
-        self.items.push(GroupedChanges { newest: change, oldest: change, keys: BTreeSet::from([change.key]) });
+        let mut group =
+            GroupedChanges { newest: change, oldest: change, keys: BTreeSet::new(), created: BTreeSet::new() };
+        group.include(change);
+        self.items.push(group);
         ControlFlow::Continue(())
     }
 
@@ -58,13 +62,28 @@ impl<'v> NewestChangeGroups<'v> {
     pub(crate) fn to_api(&self, view: &View) -> Result<Vec<KeyChange>, StateError> {
         let mut changes = Vec::with_capacity(self.items.len());
         for group in &self.items {
-            changes.push(KeyChange { old: None, group: Some(group.summary()), ..to_api(view, &group.newest, 0)? });
+            let newest = to_api(view, &group.newest, 0)?;
+            let kind = if group.is_mixed() { Kind::Changed } else { newest.kind };
+            changes.push(KeyChange { kind, old: None, group: Some(group.summary()), ..newest });
         }
         Ok(changes)
     }
 }
 
-impl GroupedChanges<'_> {
+impl<'v> GroupedChanges<'v> {
+    fn include(&mut self, change: konsul_state::KeyChange<'v>) {
+        self.keys.insert(change.key);
+        if change.kind == ChangeKind::Created {
+            self.created.insert(change.key);
+        }
+        self.oldest = change;
+    }
+
+    /// Returns whether some keys were created, and others overwritten.
+    fn is_mixed(&self) -> bool {
+        !self.created.is_empty() && self.created.len() < self.keys.len()
+    }
+
     /// Returns whether an older change belongs to this group. It needs the same known author, and deletions are never mixed with other
     /// changes. Deletions by one command belong together. Any other change has to be close in time, and under the same top-level prefix.
     fn should_include(&self, change: &konsul_state::KeyChange<'_>) -> bool {
@@ -92,6 +111,7 @@ impl GroupedChanges<'_> {
         let key = self.oldest.key;
         ChangeGroup {
             keys: u64::try_from(self.keys.len()).expect("usize is at most 64 bits"),
+            created: self.is_mixed().then(|| to_u64(self.created.len())),
             names: self.keys.iter().take(LISTED_KEYS_MAX).map(|key| text(key)).collect(),
             folder: text(self.common_prefix()),
             oldest: ChangeCursor {

@@ -1,7 +1,7 @@
 //! `/v1/cluster/keys/<prefix>`: one level of the tree of keys, page by page. Reads only the entries that it returns, however many keys
 //! there are.
 
-use super::{KEY, LITERAL_KEY, changes, check_key};
+use super::{KEY, LITERAL_KEY, changes, check_key, delete_unchanged};
 use crate::acl::AclGuard;
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
@@ -16,18 +16,22 @@ use konsul_state::{Index, Resource, StateError, View, WatchKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
-    Method::Get,
-    "/v1/cluster/keys/{key}",
-    "List one level of the tree of keys, page by page",
-)
-.permission(RequiredPermission::Read(Resource::Key))
-.read_params(ReadParamSupport::Blocking)
-.params(&[KEY, AFTER_KEY, LIMIT, LITERAL_KEY, PRETTY])
-.handler(Handler::StateQuery(parse_query))];
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::cluster_api(
+        Method::Get,
+        "/v1/cluster/keys/{key}",
+        "List one level of the tree of keys, page by page",
+    )
+    .permission(RequiredPermission::Read(Resource::Key))
+    .read_params(ReadParamSupport::Blocking)
+    .params(&[KEY, AFTER_KEY, LIMIT, RECURSE, LITERAL_KEY, PRETTY])
+    .handler(Handler::StateQuery(parse_query)),
+    delete_unchanged::ROUTE,
+];
 
 const AFTER_KEY: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
 const LIMIT: Param = Param::new("limit", "Number of keys and prefixes per page, at most 1000. Default: 200.");
+const RECURSE: Param = Param::flag("recurse", "The keys of all levels, and no prefixes.");
 
 const SEPARATOR: &[u8] = b"/";
 const LIMIT_MAX: u64 = 1_000;
@@ -40,6 +44,7 @@ struct KeyPageQuery {
     prefix: Box<[u8]>,
     after_key: Option<Box<[u8]>>,
     limit: usize,
+    is_recursive: bool,
     pretty: bool,
 }
 
@@ -60,6 +65,7 @@ fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
         prefix: prefix.into(),
         after_key: after.map(Into::into),
         limit,
+        is_recursive: request.query.has(RECURSE.name),
         pretty: request.wants_pretty(),
     }))
 }
@@ -112,7 +118,8 @@ impl KeyPageQuery {
     /// Returns up to `limit` keys and prefixes that the client may see. `next` is set only if a further one follows.
     fn page(&self, view: &View, guard: &AclGuard) -> Result<KeyPage, StateError> {
         let mut keys: Vec<&[u8]> = Vec::new();
-        let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after_key.as_deref(), |key| {
+        let separator = if self.is_recursive { b"" } else { SEPARATOR };
+        let walked = view.kv_keys_after(&self.prefix, separator, self.after_key.as_deref(), |key| {
             if !self.is_visible(guard, key) {
                 return ControlFlow::Continue(());
             }
@@ -134,7 +141,7 @@ impl KeyPageQuery {
     }
 
     fn is_prefix(&self, key: &[u8]) -> bool {
-        key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
+        !self.is_recursive && key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
     }
 
     /// Returns whether the client may see this key, or anything in this prefix. If not, the guard records that the response is filtered.
@@ -156,6 +163,7 @@ impl KeyPageQuery {
         Ok(KeySummary {
             name: lossy_text(&key[self.parent_prefix_len()..]),
             key: lossy_text(key),
+            key_base64: if std::str::from_utf8(key).is_ok() { Vec::new() } else { key.to_vec() },
             is_folder: is_directory,
             size: entry.map_or(0, |entry| to_u64(entry.value.len())),
             preview: entry.and_then(|entry| text_preview(entry.value)),
@@ -164,6 +172,7 @@ impl KeyPageQuery {
             time: written.as_ref().and_then(|written| written.time_ms),
             writer: written.map(|written| changes::describe_writer(view, &written)).transpose()?,
             lock: entry.and_then(|entry| entry.session).map(id::to_text),
+            without_history: !is_directory && view.kv_history_exclusion(key, is_directory)?.is_some(),
         })
     }
 }
@@ -219,7 +228,7 @@ mod tests {
         let view = scratch.store().view().unwrap();
         let page = |prefix: &str, after_key: Option<&str>, limit| {
             let after_key = after_key.map(|after_key| after_key.as_bytes().into());
-            KeyPageQuery { prefix: prefix.as_bytes().into(), after_key, limit, pretty: false }
+            KeyPageQuery { prefix: prefix.as_bytes().into(), after_key, limit, is_recursive: false, pretty: false }
                 .page(&view, &AclGuard::ALLOW_ALL)
                 .unwrap()
         };

@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod changes;
+mod delete_unchanged;
 pub(crate) mod history;
 pub(crate) mod key_page;
 mod query;
