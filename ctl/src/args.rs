@@ -7,10 +7,21 @@ use std::fmt::Write as _;
 /// Groups of commands in the order of `konsulctl --help`: those for daily use first.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["status", "kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
-    ("Run commands", &["watch", "lock", "drain", "sessions", "events"]),
+    ("Run commands", &["unit", "watch", "lock", "drain", "sessions", "events"]),
     (
         "Operate",
-        &["snapshot", "audit", "upgrade", "reboot", "maintenance", "autopilot", "recover", "notify", "migrate"],
+        &[
+            "settings",
+            "snapshot",
+            "audit",
+            "upgrade",
+            "reboot",
+            "maintenance",
+            "autopilot",
+            "recover",
+            "notify",
+            "migrate",
+        ],
     ),
     ("Access and certificates", &["acl", "tenant", "client", "ca", "tls"]),
     ("Query one server", &["health", "metrics", "agent", "openapi", "ui"]),

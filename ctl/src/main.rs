@@ -33,6 +33,7 @@ mod notification;
 mod output;
 mod precondition;
 mod terminal;
+mod units;
 
 use crate::{
     args::Args,
@@ -47,6 +48,9 @@ use konsul_api::cluster::ClusterStatus;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    if let Some(exit) = cmd::lock::run_guard_if_requested() {
+        return exit.into();
+    }
     if complete::complete_if_requested(args::command) {
         return ExitCode::SUCCESS;
     }

@@ -209,7 +209,7 @@ impl Client {
         Self { source, ..self }
     }
 
-    /// Sends this token, if there is one, in place of the configured one.
+    /// Sends this token, if there is one, in place of the configured one. With an empty one, the client sends none.
     pub(crate) fn with_token(self, token_override: Option<HeaderValue>) -> Self {
         Self { token_override, ..self }
     }
@@ -332,6 +332,11 @@ impl Client {
 
     pub(crate) fn servers(&self) -> &[ServerAddress] {
         &self.servers
+    }
+
+    /// Returns whether the command line names the servers.
+    pub(crate) fn is_named_by_flag(&self) -> bool {
+        self.source == AddressOrigin::Flag
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -531,7 +536,9 @@ async fn build_http_request(
         .header(header::HOST, server.authority())
         .header(header::USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")));
     // An invalid token was already reported when the program started.
-    if let Some(token) = client.token_override.clone().or_else(|| bearer::token_for(server)) {
+    if let Some(token) = client.token_override.clone().or_else(|| bearer::token_for(server))
+        && !token.is_empty()
+    {
         builder = builder.header(headers::TOKEN, token);
     }
     if let ServerAddress::Unix(_) = server

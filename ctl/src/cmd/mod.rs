@@ -29,12 +29,14 @@ pub(crate) mod reboot;
 pub(crate) mod recover;
 pub(crate) mod restart;
 pub(crate) mod sessions;
+pub(crate) mod settings;
 pub(crate) mod snapshot;
 mod start_check;
 pub(crate) mod tls;
 pub(crate) mod token;
 pub(crate) mod txn;
 pub(crate) mod ui;
+pub(crate) mod unit;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
 
@@ -68,6 +70,9 @@ pub(crate) enum Command {
     Checks(catalog::checks::ChecksArgs),
     /// List events, or fire one
     Events(catalog::events::EventsArgs),
+    /// Make a systemd unit a service in DNS, a standby pair, or a job that runs once
+    #[command(subcommand)]
+    Unit(unit::UnitCommand),
     /// Run a command whenever something changes
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock
@@ -97,11 +102,14 @@ pub(crate) enum Command {
     /// Commands for compatibility with `consul operator`
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
+    /// Show and change where backups and notifications go, and the web proxy
+    #[command(subcommand)]
+    Settings(settings::SettingsCommand),
     /// Create, verify and restore backups
     #[command(
         subcommand,
         after_help = "Use `backup` before a risky change: it uses the destination and the encryption of \
-                      /etc/konsul/backup.conf, and counts as the last backup of the cluster. Use `save` for a copy that \
+                      the settings, and counts as the last backup of the cluster. Use `save` for a copy that \
                       you keep yourself, for Consul's format, or with --stale while there is no leader.\n\n\
                       Use `restore` to return to a backup or a point in time, to recover single policies, roles and \
                       tokens, or to rebuild a cluster after all hosts are lost. To restore only some keys from the \
@@ -163,6 +171,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Nodes(nodes) => catalog::nodes::run(&nodes, context).await,
         Command::Checks(checks) => catalog::checks::run(&checks, context).await,
         Command::Events(events) => catalog::events::run(&events, context).await,
+        Command::Unit(unit) => Box::pin(unit::run(&unit, context)).await,
         Command::Watch(watch) => watch::run(&watch, context).await,
         Command::Lock(lock) => lock::run(&lock, context).await,
         Command::Sessions(sessions) => sessions::run(sessions, context).await,
@@ -179,6 +188,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Drain(drain) => drain::run(&drain, context).await,
         Command::Reboot(reboot) => reboot::run(&reboot, context).await,
         Command::Recover(recover) => recover::run(recover, context).await,
+        Command::Settings(settings) => Box::pin(settings::run(settings, context)).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,
         Command::Health(health) => node::run_health(&health, context).await,
         Command::Metrics => node::print_raw_response("/metrics", context).await,

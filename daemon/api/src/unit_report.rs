@@ -13,17 +13,17 @@ use std::fmt;
 pub const STANDBY_TEXT: &str = "standby: waiting for the lock";
 /// The beginning of the text of a unit that drains.
 pub const DRAINING_TEXT: &str = "draining before its stop";
+/// The status of a watch that has applied the newest state.
+pub const APPLIED_TEXT: &str = "up to date";
 /// The beginning of the status of a watch that cannot apply a change.
 pub const UNAPPLIED_TEXT: &str = "a change is not applied: ";
 
-/// The beginnings of the names of the holder units that run a service on one host at a time.
-const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", LOCK_HOLDER_PREFIX];
-/// That of the holder whose lock does not follow health.
-pub const LOCK_HOLDER_PREFIX: &str = "konsul-lock@";
+/// The beginning of the name of a holder unit that runs a service on one host at a time.
+const HOLDER_PREFIX: &str = "konsul-failover@";
 
 /// Returns the service that this unit guards, if it is the holder unit of a standby pair.
 pub fn guarded_service(unit: &str) -> Option<&str> {
-    HOLDER_PREFIXES.iter().find_map(|prefix| unit.strip_prefix(prefix))
+    unit.strip_prefix(HOLDER_PREFIX)
 }
 
 /// Returns the holder unit that the output of a check describes. An output without values names it only in its text.
@@ -50,6 +50,8 @@ pub enum UnitState {
     Standby,
     /// A holder waits for its lock, but has a reason to doubt that it could take over.
     Failed,
+    /// The service of a holder runs without the lock.
+    Unguarded,
     /// A holder does not run.
     Stopped,
     /// A service has ended with a failure.
@@ -61,14 +63,23 @@ pub enum UnitState {
 }
 
 impl UnitState {
-    const ALL: [UnitState; 7] =
-        [Self::Active, Self::Standby, Self::Failed, Self::Stopped, Self::Crashed, Self::Draining, Self::Unapplied];
+    const ALL: [UnitState; 8] = [
+        Self::Active,
+        Self::Standby,
+        Self::Failed,
+        Self::Unguarded,
+        Self::Stopped,
+        Self::Crashed,
+        Self::Draining,
+        Self::Unapplied,
+    ];
 
     fn word(self) -> &'static str {
         match self {
             Self::Active => "active",
             Self::Standby => "standby",
             Self::Failed => "failed",
+            Self::Unguarded => "unguarded",
             Self::Stopped => "stopped",
             Self::Crashed => "crashed",
             Self::Draining => "draining",
@@ -83,7 +94,7 @@ impl UnitState {
 
     /// Returns whether a holder waits for its lock.
     pub fn is_waiting(self) -> bool {
-        matches!(self, Self::Standby | Self::Failed)
+        matches!(self, Self::Standby | Self::Failed | Self::Unguarded)
     }
 }
 
@@ -96,7 +107,7 @@ pub struct UnitReport<'t> {
     pub state: UnitState,
     /// The name of the unit; empty: the report is that unit's own status line.
     pub unit: &'t str,
-    /// The key that an active holder has locked, as a [`key_word`]; empty: unknown.
+    /// The key that a holder has locked or would lock, as a [`key_word`]; empty: unknown, or it can take no lock.
     pub key: &'t str,
     /// Why a holder has failed; empty: the text says it.
     pub cause: &'t str,
@@ -156,6 +167,7 @@ mod tests {
             ("text [state=active unit=a.service key=a/b]", UnitReport { key: "a/b", ..of_unit(UnitState::Active) }),
             ("text [state=standby unit=a.service]", of_unit(UnitState::Standby)),
             ("text [state=failed unit=a.service]", of_unit(UnitState::Failed)),
+            ("text [state=unguarded unit=a.service]", of_unit(UnitState::Unguarded)),
             ("text [state=stopped unit=a.service]", of_unit(UnitState::Stopped)),
             ("text [state=crashed unit=a.service]", of_unit(UnitState::Crashed)),
             ("text [state=draining unit=a.service]", of_unit(UnitState::Draining)),

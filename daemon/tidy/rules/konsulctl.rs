@@ -11,14 +11,14 @@ const FLOORS: [&[&str]; 11] = [
     &["client"],
     &["context"],
     &["acl", "cluster", "external_service", "feed", "keys", "precondition"],
-    &["apply", "backup", "import", "load_generator", "notification"],
+    &["apply", "backup", "import", "load_generator", "notification", "units"],
     &["migration", "terminal"],
     &["cmd"],
     &["args"],
     &["main"],
 ];
 /// The modules that do the work of the large commands.
-const ENGINES: [&str; 6] = ["apply", "backup", "import", "load_generator", "migration", "notification"];
+const ENGINES: [&str; 7] = ["apply", "backup", "import", "load_generator", "migration", "notification", "units"];
 /// The names by which code parses arguments, prompts, or prints results.
 const COMMAND_WORDS: [&str; 9] = [
     "Args",

@@ -1,10 +1,10 @@
 //! Reports to systemd whether the watch has applied the newest state. The check of the unit reads that status.
 
 use crate::{context::Context, host::own_unit};
-use konsul_api::unit_report::{UNAPPLIED_TEXT, UnitReport, UnitState};
+use konsul_api::unit_report::{APPLIED_TEXT, UNAPPLIED_TEXT, UnitReport, UnitState};
 
 pub(super) fn report_applied(context: &Context) {
-    report("up to date", context);
+    report(APPLIED_TEXT, context);
 }
 
 /// Reports a wait that is part of a normal rollout, and no problem yet.
