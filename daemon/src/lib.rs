@@ -12,6 +12,7 @@ pub mod audit;
 pub mod backup;
 pub mod checks;
 pub mod cluster;
+mod cluster_settings;
 pub mod config;
 mod deflate;
 pub mod dns;

@@ -114,7 +114,7 @@ if [ "$1" -eq 0 ]; then
   /usr/libexec/konsul/stop-holder-units remove || :
   if [ -d /run/systemd/system ]; then
     # All units stop together, because a remaining socket would start the service again.
-    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service 'konsul-watch@*.service' || :
+    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-settings.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service 'konsul-watch@*.service' || :
   fi
   rm -rf /run/konsul-join-token
   systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service konsul-reboot.timer konsul-join-token.timer || :

@@ -120,7 +120,7 @@ impl LogArchiverHealth {
     ) -> Infallible {
         let mistakes = check_settings();
         for mistake in mistakes.iter().flatten() {
-            context.output.error(&format!("backup.conf: {mistake}"));
+            context.output.error(mistake);
         }
         // The kinds for which the node has accepted that nothing fails.
         let mut cleared_kinds = Vec::new();

@@ -45,7 +45,7 @@ pub(crate) struct DestinationRecords {
     host_id: Option<u64>,
     is_own_copy: bool,
     is_on_local_disk: bool,
-    /// Whether `backup.conf` says that another tool may remove archives.
+    /// Whether the settings say that another tool may remove archives.
     allows_missing: bool,
     reports: BackupStatus,
 }

@@ -1,16 +1,25 @@
-//! The only reader of `/etc/konsul/backup.conf`, the settings of backups and notifications.
+//! The settings of backups and notifications on this host, as variables.
 //!
-//! systemd passes the file to the services as their environment. A command that an operator runs reads it here, in the same way. The file
-//! may contain secrets, so no type has `Debug`, and no description of a line contains its value.
+//! The cluster stores them, and a process [adopts](BackupConf::adopt) them at its start. `/etc/konsul/backup.conf` adds what describes one
+//! host. Until the upgrade from 1.1.0 is finalized, that file has all settings. Values may be secrets, so no type has `Debug`, and no
+//! description of a line contains its value.
 
+mod stored;
 pub(crate) mod syntax;
+
+pub(crate) use stored::{is_cluster_variable, recipients_in};
 
 use crate::format::checksum::short_hash;
 use anyhow::Context as _;
-use konsul_api::text;
+use konsul_api::{
+    archive::DEFAULT_DESTINATION,
+    settings::{self, HostSettings, SettingsSource},
+    sync::lock,
+    text,
+};
 use konsul_net::WebProxy;
 use object_store::aws::AmazonS3ConfigKey;
-use std::{collections::BTreeMap, env, fs, io, path::PathBuf};
+use std::{collections::BTreeMap, env, fs, io, path::PathBuf, sync::Mutex};
 use syntax::LogicalLine;
 
 pub(crate) const CONF_PATH: &str = "/etc/konsul/backup.conf";
@@ -26,6 +35,13 @@ pub(crate) const ENV_NOTIFY_TO: &str = "KONSUL_NOTIFY_TO";
 pub(crate) const ENV_NOTIFY_FORMAT: &str = "KONSUL_NOTIFY_FORMAT";
 pub(crate) const ENV_NOTIFY_AFTER: &str = "KONSUL_NOTIFY_AFTER";
 pub(crate) const ENV_NOTIFY_RUNBOOK_HOST: &str = "KONSUL_NOTIFY_RUNBOOK_HOST";
+
+/// The values that the services use unless a setting replaces them.
+const SERVICE_DEFAULTS: [(&str, &str); 3] = [
+    (ENV_BACKUP_TO, DEFAULT_DESTINATION),
+    (ENV_BACKUP_KEEP, "--keep-last 7 --keep-weekly 5 --keep-monthly 12"),
+    (ENV_ARCHIVE_KEEP, "--keep-days 30 --keep-mib 4096"),
+];
 
 /// The variables that have an effect on the services, besides those of the S3 library.
 #[rustfmt::skip]
@@ -44,6 +60,18 @@ const PROXY_VARIABLES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 /// A known name is suggested for an unknown one that is at least this similar.
 const SUGGESTION_SIMILARITY_MIN: f64 = 0.5;
 
+/// The settings that this process has got from the server of its host.
+static ADOPTED: Mutex<Option<(HostSettings, SettingsUser)>> = Mutex::new(None);
+
+/// The kind of process that uses the settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SettingsUser {
+    /// Its environment takes precedence, as options do.
+    Command,
+    /// Its environment comes from files, which never override the cluster.
+    Service,
+}
+
 /// Whether the file could be read.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum FileAccess {
@@ -59,32 +87,106 @@ pub(crate) enum FileAccess {
 #[derive(Default)]
 pub(crate) struct BackupConf {
     pub(crate) file_access: FileAccess,
+    /// Whether the cluster stores the settings.
+    pub(crate) is_stored: bool,
     values: BTreeMap<String, String>,
-    /// The values of [`PROXY_VARIABLES`] in the file. Those of the environment are often meant for other programs, and have no effect.
+    /// The values of [`PROXY_VARIABLES`]. On a server, those of the environment have no effect.
     proxy_values: [String; 3],
     /// The lines that have no effect, or another one than they seem to have. Each is described in one sentence.
     pub(crate) mistakes: Vec<String>,
 }
 
 impl BackupConf {
-    /// Returns the settings for a command: its environment, and the file for variables that are not set there.
+    /// Makes these the settings that [`BackupConf::read`] returns from now on.
+    pub(crate) fn adopt(stored: HostSettings, user: SettingsUser) {
+        *lock(&ADOPTED) = Some((stored, user));
+    }
+
+    /// Returns the settings of this process, with its environment.
     pub(crate) fn read() -> Self {
-        let mut conf = Self::read_file_only();
-        for (name, value) in env::vars_os() {
-            if let Ok(name) = name.into_string()
-                && let Ok(value) = value.into_string()
-            {
-                conf.values.insert(name, value);
-            }
+        if let Some((stored, user)) = lock(&ADOPTED).as_ref() {
+            return Self::resolve(stored, *user);
+        }
+        let mut conf = Self::read_file().with_environment(|_| true);
+        // Without the settings of a server, for example on a laptop, the proxy is that of other programs.
+        if conf.proxy_values.iter().all(String::is_empty) {
+            let value =
+                |name: &str| env::var(name.to_ascii_lowercase()).or_else(|_| env::var(name)).unwrap_or_default();
+            conf.proxy_values = PROXY_VARIABLES.map(value);
         }
         conf
     }
 
+    /// Returns the settings that a process of this kind has with these stored ones.
+    pub(crate) fn resolve(stored: &HostSettings, user: SettingsUser) -> Self {
+        let conf = Self::read_file().with_stored(stored);
+        if user == SettingsUser::Command {
+            return conf.with_environment(|_| true);
+        }
+        let is_stored = conf.is_stored;
+        let mut conf = conf.with_environment(|name| !(is_stored && stored::is_cluster_variable(name)));
+        for (name, value) in SERVICE_DEFAULTS {
+            conf.values.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
+        conf
+    }
+
+    /// Returns the settings of the services on this host, without the environment of this process.
+    pub(crate) fn read_configured() -> Self {
+        match lock(&ADOPTED).as_ref() {
+            Some((stored, _)) => Self::read_file().with_stored(stored),
+            None => Self::read_file(),
+        }
+    }
+
+    fn with_environment(mut self, applies: impl Fn(&str) -> bool) -> Self {
+        let variables =
+            env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        self.values.extend(variables.filter(|(name, _)| applies(name)));
+        self
+    }
+
+    /// Replaces the settings of the file by those of the cluster, if that stores them.
+    fn with_stored(mut self, stored: &HostSettings) -> Self {
+        if stored.source == SettingsSource::Files {
+            return self;
+        }
+        let fingerprint = self.fingerprint();
+        if !fingerprint.is_empty() && !stored.imported_files.contains(&fingerprint) {
+            self.mistakes.push(format!(
+                "{CONF_PATH} has settings without effect, because the cluster stores them; delete those lines, or store \
+                 them with `sudo konsulctl settings import`"
+            ));
+        }
+        let unreadable = stored.unreadable.iter().map(|name| format!("this server cannot open {name}; set it again"));
+        self.mistakes.extend(unreadable);
+        self.values.retain(|name, _| !stored::is_cluster_variable(name));
+        self.values.extend(stored::to_variables(stored));
+        let value = |name| stored.values.get(name).cloned().unwrap_or_default();
+        self.proxy_values = [settings::PROXY_URL, settings::PROXY_URL, settings::PROXY_EXCEPT].map(value);
+        self.is_stored = true;
+        if self.file_access == FileAccess::Denied || !stored.values.is_empty() {
+            self.file_access = FileAccess::Readable;
+        }
+        self
+    }
+
+    /// Words a message about variables for the operator, who knows the stored settings by other names.
+    pub(crate) fn with_setting_names(&self, text: &str) -> String {
+        if self.is_stored { stored::with_setting_names(text) } else { text.to_owned() }
+    }
+
     /// Returns the settings of the file alone. A service has no permission to read it, and gets a copy as a credential.
-    pub(crate) fn read_file_only() -> Self {
+    pub(crate) fn read_file() -> Self {
         let copy = env::var_os("CREDENTIALS_DIRECTORY").map(|dir| PathBuf::from(dir).join("backup.conf"));
         match fs::read(copy.filter(|copy| copy.exists()).unwrap_or_else(|| CONF_PATH.into())) {
-            Ok(bytes) => Self::parse(&bytes),
+            Ok(bytes) => {
+                let conf = Self::parse(&bytes);
+                Self {
+                    mistakes: conf.mistakes.iter().map(|mistake| format!("{CONF_PATH}: {mistake}")).collect(),
+                    ..conf
+                }
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
             Err(_) => Self { file_access: FileAccess::Denied, ..Self::default() },
         }
@@ -146,6 +248,11 @@ impl BackupConf {
         WebProxy::new(for_http, for_https, no_proxy).context("HTTP_PROXY or HTTPS_PROXY is not valid")
     }
 
+    /// Returns a text that changes with the web proxy.
+    pub(crate) fn proxy_text(&self) -> String {
+        self.proxy_values.join(" ")
+    }
+
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
     }
@@ -165,7 +272,7 @@ impl BackupConf {
         self.value(ENV_BACKUP_OWN_COPY) == Some("yes")
     }
 
-    /// Returns a hash by which servers compare their addresses of notifications, or an empty text without one. It is too short to confirm
+    /// Returns the hash by which reports show that this host has a receiver, or an empty text without one. It is too short to confirm
     /// a guess of that secret.
     pub(crate) fn notify_address_hash(&self) -> String {
         self.value(ENV_NOTIFY_TO).filter(|to| !to.is_empty()).map(|to| short_hash(to, 3)).unwrap_or_default()

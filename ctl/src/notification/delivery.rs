@@ -30,8 +30,6 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// The longest pause that a receiver can ask for.
 const RETRY_AFTER_DELAY_MAX: Duration = Duration::from_secs(3_600);
-/// A receiver that takes a message so often without a response has it, or will never answer.
-const TIMED_OUT_ATTEMPTS_MAX: u32 = 3;
 /// Timeout for the text of a response after its status.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -40,20 +38,12 @@ const PRINTED_RESPONSE_CHARS_MAX: usize = 200;
 /// Shorter parts of an address are no secret.
 const SECRET_CHARS_MIN: usize = 6;
 
-/// The end of the attempts to send a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Accepted,
-    /// The receiver will never accept this message. It may accept others.
-    Refused,
-}
-
 /// The reason why an attempt failed, if the next one is not made after the usual pause.
 #[derive(Debug, thiserror::Error)]
 enum DeliveryFailure {
-    /// The receiver will never accept this message. It may accept others.
+    /// The receiver may accept a shorter message. Some also answer like this while their webhook is deleted or switched off.
     #[error("{0}")]
-    Permanent(String),
+    Rejected(String),
     /// The receiver asks for a pause.
     #[error("{response}")]
     Busy { response: String, requested_delay: Duration },
@@ -71,8 +61,6 @@ struct FailedAttempt {
     failed_at: Instant,
     retry_delay: Duration,
     error: String,
-    /// The number of attempts without a response.
-    timeout_count: u32,
 }
 
 impl RetryState {
@@ -82,20 +70,15 @@ impl RetryState {
         Some(&failed.error)
     }
 
-    /// Records a failed attempt, and returns whether to give up this message: after a permanent failure, or too many timeouts. Any failure
-    /// but a permanent one begins a pause, which doubles each time up to a limit, and is at least as long as the receiver requests.
-    pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
+    /// Records a failed attempt, which begins a pause. That doubles each time up to a limit, and is at least as long as the receiver
+    /// requests. No message is given up, because no response proves that the receiver will never accept it.
+    pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) {
         let mut retry_delay =
             self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));
-        let mut timeout_count = self.0.as_ref().map_or(0, |last| last.timeout_count);
-        match error.downcast_ref() {
-            Some(DeliveryFailure::Permanent(_)) => return true,
-            Some(DeliveryFailure::Busy { requested_delay, .. }) => retry_delay = retry_delay.max(*requested_delay),
-            Some(DeliveryFailure::NoResponse) => timeout_count += 1,
-            None => {}
+        if let Some(DeliveryFailure::Busy { requested_delay, .. }) = error.downcast_ref() {
+            retry_delay = retry_delay.max(*requested_delay);
         }
-        self.0 = Some(FailedAttempt { failed_at: now, retry_delay, error: format!("{error:#}"), timeout_count });
-        timeout_count >= TIMED_OUT_ATTEMPTS_MAX
+        self.0 = Some(FailedAttempt { failed_at: now, retry_delay, error: format!("{error:#}") });
     }
 }
 
@@ -106,7 +89,7 @@ impl Settings {
         let end = Instant::now() + SEND_TIMEOUT;
         let sent = self.send_once(&message.with_runbook_link(&self.runbook_host), end).await;
         if let Err(error) = &sent
-            && let Some(DeliveryFailure::Permanent(_)) = error.downcast_ref()
+            && let Some(DeliveryFailure::Rejected(_)) = error.downcast_ref()
             && let Some(shorter) = message.first_line_only()
         {
             let response = self.send_once(&shorter, end).await?;
@@ -165,8 +148,8 @@ async fn post_to_webhook(
     let requested_delay = retry_after(&head.headers, SystemTime::now());
     match (head.status.as_u16(), requested_delay) {
         (200..=299, _) => Ok(response),
-        // These responses are about the message. Others, such as 404 after a change of the address, are about all messages.
-        (400 | 413 | 422, _) => Err(DeliveryFailure::Permanent(response).into()),
+        // These responses may be about the message. Others, such as 404 after a change of the address, are about all messages.
+        (400 | 413 | 422, _) => Err(DeliveryFailure::Rejected(response).into()),
         (300..=399, _) => bail!("{response}{}; set the new address", redirect_hint(&head.headers)),
         (_, Some(requested_delay)) => Err(DeliveryFailure::Busy { response, requested_delay }.into()),
         (_, None) => bail!(response),
@@ -242,13 +225,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn statuses_400_and_413_reject_a_message_permanently_but_404_and_503_do_not() {
+    async fn statuses_400_and_413_ask_for_a_shorter_message_but_404_and_503_do_not() {
         assert_eq!(send_to_mock("200 OK").await.expect("accepted"), "the receiver answers 200 OK");
         for (status, is_refusal) in
             [("400 Bad Request", true), ("413 Payload Too Large", true), ("404 Not Found", false), ("503 Busy", false)]
         {
             let error = send_to_mock(status).await.context("the message was not delivered").expect_err("an error");
-            assert_eq!(RetryState::default().record_failure(Instant::now(), &error), is_refusal, "{status}");
+            assert_eq!(matches!(error.downcast_ref(), Some(DeliveryFailure::Rejected(_))), is_refusal, "{status}");
         }
     }
 
@@ -256,7 +239,7 @@ mod tests {
     async fn retry_after_and_redirect_headers_are_read() {
         let error = send_to_mock("429 Too Many Requests\r\nRetry-After: 90").await.expect_err("an error");
         let (mut failure, now) = (RetryState::default(), Instant::now());
-        assert!(!failure.record_failure(now, &error));
+        failure.record_failure(now, &error);
         assert!(failure.error_during_backoff(now + Duration::from_secs(89)).is_some());
         assert_eq!(failure.error_during_backoff(now + Duration::from_secs(90)), None);
         let error =
@@ -265,20 +248,11 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_sent_three_times_to_a_receiver_that_reads_it_and_never_responds() {
-        let (mut failure, now) = (RetryState::default(), Instant::now());
-        let add = |failure: &mut RetryState| {
-            failure.record_failure(now, &anyhow::Error::from(DeliveryFailure::NoResponse).context("not delivered"))
-        };
-        assert_eq!([add(&mut failure), add(&mut failure), add(&mut failure)], [false, false, true]);
-    }
-
-    #[test]
     fn the_retry_delay_grows_with_each_failure_up_to_its_limit() {
         let (mut failure, began) = (RetryState::default(), Instant::now());
         assert_eq!(failure.error_during_backoff(began), None);
         for pause_s in [5, 10, 20, 40, 80, 160, 300, 300] {
-            assert!(!failure.record_failure(began, &anyhow::anyhow!("503").context("not delivered")));
+            failure.record_failure(began, &anyhow::anyhow!("503").context("not delivered"));
             let at = |seconds| began + Duration::from_secs(seconds);
             assert_eq!(failure.error_during_backoff(at(pause_s - 1)), Some("not delivered: 503"));
             assert_eq!(failure.error_during_backoff(at(pause_s)), None);

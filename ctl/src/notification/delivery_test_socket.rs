@@ -2,7 +2,7 @@
 //! messages. A request is one line, and so is the response; both are JSON.
 
 use super::{message::Message, settings::Settings};
-use crate::{backup_conf::CONF_PATH, exit::precondition_error, file, format::duration::now_ms};
+use crate::{exit::precondition_error, file, format::duration::now_ms};
 use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -27,12 +27,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Serialize, Deserialize)]
 struct DeliveryTestRequest {
     cluster: String,
-    /// The checksum of the settings in the file.
+    /// The checksum of the settings that the command has.
     settings: String,
 }
 
-/// The response of the receiver, or the reason of the failure.
-type DeliveryTestResponse = Result<String, String>;
+/// The response of the receiver, or the reason of the failure. `None`: the service has other settings.
+type DeliveryTestResponse = Option<Result<String, String>>;
 
 /// Returns the directory that systemd has created for this service.
 fn runtime_directory() -> Option<PathBuf> {
@@ -47,37 +47,45 @@ pub(super) fn listen() -> anyhow::Result<Option<UnixListener>> {
 }
 
 /// Answers one request after the other.
-pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -> ! {
+pub(super) async fn serve(listener: Option<&UnixListener>, settings: Option<&Settings>) -> ! {
     let Some(listener) = listener else { std::future::pending::<!>().await };
     loop {
         // The client reports a broken connection.
-        if handle_request(&listener, settings).await.is_err() {
+        if handle_request(listener, settings).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn handle_request(listener: &UnixListener, settings: &Settings) -> anyhow::Result<()> {
+async fn handle_request(listener: &UnixListener, settings: Option<&Settings>) -> anyhow::Result<()> {
     let (mut stream, _) = listener.accept().await?;
     let request: DeliveryTestRequest = timeout(SOCKET_TIMEOUT, receive(&mut stream)).await??;
-    let response: DeliveryTestResponse = if request.settings == settings.checksum {
-        settings
-            .send(&Message::for_delivery_test(&request.cluster, now_ms()))
-            .await
-            .map_err(|error| format!("{error:#}"))
-    } else {
-        Err(format!("the service has other settings than {CONF_PATH}; run: systemctl restart konsul-notify"))
+    let response: DeliveryTestResponse = match settings.filter(|settings| settings.checksum == request.settings) {
+        Some(settings) => {
+            let sent = settings.send(&Message::for_delivery_test(&request.cluster, now_ms())).await;
+            Some(sent.map_err(|error| format!("{error:#}")))
+        }
+        None => None,
     };
     send(&mut stream, &response).await
 }
 
 /// Lets the service send a test message, and returns the response of the receiver. `None`: this host has no such service.
 pub(super) async fn request_test(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
-    let Some(mut stream) = connect().await? else { return Ok(None) };
-    send(&mut stream, &DeliveryTestRequest { cluster: cluster.to_owned(), settings: settings.checksum.clone() })
-        .await?;
-    let response: DeliveryTestResponse = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
-    response.map(Some).map_err(|error| anyhow!(error))
+    let request = DeliveryTestRequest { cluster: cluster.to_owned(), settings: settings.checksum.clone() };
+    // The service takes a moment to notice new settings.
+    let end = Instant::now() + SOCKET_TIMEOUT;
+    while Instant::now() < end {
+        let Some(mut stream) = connect().await? else { return Ok(None) };
+        send(&mut stream, &request).await?;
+        let response: DeliveryTestResponse =
+            receive(&mut stream).await.context("konsul-notify.service did not answer")?;
+        if let Some(response) = response {
+            return response.map(Some).map_err(|error| anyhow!(error));
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    Err(anyhow!("the service has other settings; run: systemctl restart konsul-notify"))
 }
 
 /// Connects to the notifier. If its unit is installed, this waits for the socket. Returns `None` if there is neither a socket nor a unit.

@@ -1,7 +1,7 @@
 //! Sends a message when something fails, and another one when it works again.
 //!
 //! The command runs on every server. All of them observe the cluster, and the one on the host of the leader sends the messages. Another one
-//! does it a minute later, for example if the leader's host has no receiver. A key of the cluster contains what was announced, and the
+//! does it a minute later, for example if the leader's host cannot reach the receiver. A key of the cluster contains what was announced, and the
 //! messages that wait for the receiver, so that each change is announced once. Without a leader nothing can be recorded, and each host only
 //! knows about itself: see `outage`.
 
@@ -12,18 +12,18 @@ mod message;
 mod outage;
 mod record;
 mod resolution;
+pub(crate) mod service;
 pub(crate) mod settings;
 
 use crate::{
     backup_conf::{BackupConf, ENV_NOTIFY_TO},
     client::server::host_name,
-    cluster::host_settings,
     context::Context,
     format::duration::now_ms,
 };
 use anyhow::bail;
 use debouncer::{AlertDelays, ProblemDebouncer};
-use delivery::{Outcome, RetryState, SEND_TIMEOUT};
+use delivery::{RetryState, SEND_TIMEOUT};
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
@@ -37,7 +37,6 @@ use record::{DeliveryAttempt, SharedNotifierState, StoredNotifierState};
 use resolution::ResolutionEvidence;
 use settings::Settings;
 use std::{
-    collections::BTreeSet,
     convert::Infallible,
     env,
     time::{Duration, Instant},
@@ -60,8 +59,8 @@ pub(crate) struct NotifierStatus {
     pub(crate) queued_messages: usize,
     /// The time of the oldest of them, in milliseconds since 1970.
     pub(crate) oldest_queued_at_ms: u64,
-    /// The nodes whose hosts send notifications.
-    pub(crate) notifying_nodes: BTreeSet<String>,
+    /// Why the last attempt to send it has failed; empty: none has.
+    pub(crate) failure: String,
 }
 
 /// Returns the condition of notifications, or `None` if the cluster does not show it.
@@ -71,7 +70,7 @@ pub(crate) async fn notifier_status(context: &Context) -> Option<NotifierStatus>
         is_configured: Settings::from_conf(&BackupConf::read()).map(|settings| settings.is_some()),
         queued_messages: record.queue_len(),
         oldest_queued_at_ms: record.next_message().map_or(0, |message| message.time),
-        notifying_nodes: record.notifying_nodes(now_ms()),
+        failure: record.failure,
     })
 }
 
@@ -80,22 +79,29 @@ pub(crate) fn check_settings(conf: &BackupConf) -> anyhow::Result<()> {
     Settings::from_conf(conf).map(drop)
 }
 
-/// Runs the service until the process ends.
-pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Context) -> anyhow::Result<Infallible> {
+/// Sends notifications with these settings until the process ends.
+pub(crate) async fn serve(settings: &Settings, context: &Context) -> anyhow::Result<Infallible> {
     let listener = delivery_test_socket::listen()?;
     tokio::select! {
-        never = delivery_test_socket::serve(listener, settings) => match never {},
-        never = Box::pin(host_settings::report_notify_address_hash(conf.notify_address_hash(), context)) => match never {},
-        never = Box::pin(run_notifier_loop(settings, context)) => match never {},
+        never = delivery_test_socket::serve(listener.as_ref(), Some(settings)) => match never {},
+        never = Box::pin(run_notifier_loop(settings, true, context)) => match never {},
     }
+}
+
+async fn cluster_name(context: &Context) -> String {
+    match context.client.get::<Problems>(PROBLEMS_PATH).await {
+        Ok(problems) => problems.cluster.name,
+        Err(_) => "no response from the cluster".to_owned(),
+    }
+}
+
+async fn send_test_message_itself(settings: &Settings, context: &Context) -> anyhow::Result<String> {
+    settings.send(&Message::for_delivery_test(&cluster_name(context).await, now_ms())).await
 }
 
 /// Sends a test message, and returns the receiver's response.
 pub(crate) async fn send_test_message(settings: &Settings, context: &Context) -> anyhow::Result<String> {
-    let cluster = match context.client.get::<Problems>(PROBLEMS_PATH).await {
-        Ok(problems) => problems.cluster.name,
-        Err(_) => "no response from the cluster".to_owned(),
-    };
+    let cluster = cluster_name(context).await;
     // The service knows nothing about a receiver in the environment of this command.
     if env::var_os(ENV_NOTIFY_TO).is_none()
         && let Some(response) = delivery_test_socket::request_test(&cluster, settings).await?
@@ -106,10 +112,11 @@ pub(crate) async fn send_test_message(settings: &Settings, context: &Context) ->
     settings.send(&Message::for_delivery_test(&cluster, now_ms())).await
 }
 
-async fn run_notifier_loop(settings: &Settings, context: &Context) -> Infallible {
+/// `is_process_start`: whether systemd has just started the service, which it does together with the daemon.
+async fn run_notifier_loop(settings: &Settings, is_process_start: bool, context: &Context) -> Infallible {
     let pause = (settings.alert_delay / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     let mut notifier = Notifier::new(settings, context);
-    let mut round_result = notifier.check_restart_loop().await;
+    let mut round_result = if is_process_start { notifier.check_restart_loop().await } else { Ok(()) };
     loop {
         let round_error = round_result.err().map(|error| format!("{error:#}"));
         if let Some(error) = &round_error
@@ -150,8 +157,8 @@ struct Notifier<'c> {
     context: &'c Context,
     debouncer: ProblemDebouncer,
     outage_tracker: OutageTracker,
-    /// The last message that the receiver has accepted or refused. If it is still in the record, it only has to be removed there.
-    last_delivery: Option<(String, Outcome)>,
+    /// The id of the last message that the receiver has accepted. If it is still in the record, it only has to be removed there.
+    last_delivery: Option<String>,
     retry: RetryState,
     /// The last attempt to send the first message, by any host, and since when this host knows of it.
     last_seen_attempt: Option<(DeliveryAttempt, Instant)>,
@@ -239,29 +246,19 @@ impl<'c> Notifier<'c> {
     async fn send_outage_message(&mut self, cluster: &str, changes: ProblemChanges) -> anyhow::Result<()> {
         let time = now_ms();
         let id = format!("outage-{}-{time}", host_name());
-        self.send(&Message::new(id, time, cluster, changes)).await?;
-        Ok(())
+        self.send(&Message::new(id, time, cluster, changes)).await
     }
 
     /// Sends a message. After a failure, the caller tries again, and gets the same error without an attempt until the pause has ended.
-    async fn send(&mut self, message: &Message) -> anyhow::Result<Outcome> {
+    async fn send(&mut self, message: &Message) -> anyhow::Result<()> {
         if let Some(error) = self.retry.error_during_backoff(Instant::now()) {
             bail!("{error}");
         }
-        let output = self.context.output;
-        let outcome = match self.settings.send(message).await {
-            Ok(response) => {
-                output.note(&format!("sent: {}\n{response}", message.text));
-                Outcome::Accepted
-            }
-            Err(error) if self.retry.record_failure(Instant::now(), &error) => {
-                output.error(&format!("{error:#}; this message is dropped: {}", message.text));
-                Outcome::Refused
-            }
-            Err(error) => return Err(error),
-        };
+        let response =
+            self.settings.send(message).await.inspect_err(|error| self.retry.record_failure(Instant::now(), error))?;
+        self.context.output.note(&format!("sent: {}\n{response}", message.text));
         self.retry = RetryState::default();
-        Ok(outcome)
+        Ok(())
     }
 
     /// Returns how much longer this host waits than that of the leader.
@@ -305,10 +302,8 @@ impl<'c> Notifier<'c> {
             let mut stored = StoredNotifierState::read(client).await?;
             let Some(message) = stored.record.next_message() else { return Ok(()) };
             // A message takes two rounds of this loop: the first sends it, and the second records the outcome.
-            if let Some((delivered_id, outcome)) = &self.last_delivery
-                && *delivered_id == message.id
-            {
-                stored.record.complete_delivery(*outcome);
+            if self.last_delivery.as_ref() == Some(&message.id) {
+                stored.record.complete_delivery();
                 if !stored.write(client).await? {
                     return Ok(());
                 }
@@ -325,8 +320,16 @@ impl<'c> Notifier<'c> {
             if !stored.write(client).await? {
                 return Ok(());
             }
-            let outcome = self.send(&message).await?;
-            self.last_delivery = Some((message.id, outcome));
+            if let Err(error) = self.send(&message).await {
+                // The status of the cluster shows this text. If the write fails, the next attempt repeats it.
+                let mut stored = StoredNotifierState::read(client).await?;
+                if stored.record.next_message().is_some_and(|next| next.id == message.id) {
+                    stored.record.failure = format!("{error:#}");
+                    stored.write(client).await?;
+                }
+                return Err(error);
+            }
+            self.last_delivery = Some(message.id);
             is_sender = true;
         }
     }

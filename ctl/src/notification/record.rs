@@ -2,7 +2,6 @@
 
 use super::{
     debouncer::DueChanges,
-    delivery::Outcome,
     message::{Message, ProblemChanges, ProblemEntry},
     resolution::ResolutionEvidence,
 };
@@ -37,11 +36,14 @@ pub(super) struct SharedNotifierState {
     pub(super) sender: Option<String>,
     /// The number of attempts to send it.
     attempts: u64,
+    /// Why the last of them has failed. The status of the cluster shows it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) failure: String,
     /// The nodes whose hosts send notifications, each with the time when it noted that, in milliseconds since 1970.
     notifying: BTreeMap<String, u64>,
     /// The number of messages that were ever created.
     created: u64,
-    /// The number of messages that were dropped or refused since the last one was delivered.
+    /// The number of messages that were dropped from a full queue since the last one was delivered.
     dropped: u64,
 }
 
@@ -167,13 +169,11 @@ impl SharedNotifierState {
         Some(DeliveryAttempt { message_id, sender: self.sender.clone(), number: self.attempts })
     }
 
-    /// Removes that message after the attempts to send it have ended.
-    pub(super) fn complete_delivery(&mut self, outcome: Outcome) {
+    /// Removes that message after the receiver has accepted it.
+    pub(super) fn complete_delivery(&mut self) {
         self.drop_oldest_message();
-        match outcome {
-            Outcome::Accepted => self.dropped = 0,
-            Outcome::Refused => self.dropped += 1,
-        }
+        self.dropped = 0;
+        self.failure.clear();
     }
 
     fn drop_oldest_message(&mut self) {
@@ -279,11 +279,8 @@ mod tests {
         assert_eq!((record.queue.len(), record.queue[0].failed[0].id.as_str()), (QUEUED_MESSAGES_MAX, "s3"));
         let first = record.next_message().expect("a message").text;
         assert!(first.ends_with("did not accept: 3") && first.contains("s3 fails"), "{first}");
-        record.complete_delivery(Outcome::Refused);
-        let second = record.next_message().expect("a message").text;
-        assert!(second.ends_with("did not accept: 4") && second.contains("s4 fails"), "{second}");
-        record.complete_delivery(Outcome::Accepted);
-        assert_eq!(record.next_message().expect("a message").text, "dc1: critical: s5 fails: more");
+        record.complete_delivery();
+        assert_eq!(record.next_message().expect("a message").text, "dc1: critical: s4 fails: more");
     }
 
     #[test]

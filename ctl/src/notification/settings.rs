@@ -1,4 +1,4 @@
-//! The settings of notifications, which are in the same file as those of backups. The address of a webhook is a secret: it is never
+//! The settings of notifications. The address of a webhook is a secret: it is never
 //! printed, and no option has it, because every user of the host can read command lines.
 
 use crate::{
@@ -50,7 +50,6 @@ impl Settings {
     /// Returns `None` if there is no receiver.
     pub(crate) fn from_conf(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
         let value = |name: &str| conf.value(name).filter(|value| !value.is_empty());
-        let Some(to) = value(TO) else { return Ok(None) };
         let format = match value(FORMAT) {
             None | Some("json") => WebhookFormat::Json,
             Some("chat") => WebhookFormat::Chat,
@@ -70,8 +69,9 @@ impl Settings {
                 "{RUNBOOK_HOST}={runbook_host} is not an address such as https://n1:8501"
             )));
         }
-        let checksum =
-            hex(&Sha256::digest(format!("{to} {} {}", value(FORMAT).unwrap_or("json"), alert_delay.as_millis())));
+        let Some(to) = value(TO) else { return Ok(None) };
+        let compared = format!("{to} {format:?} {alert_delay:?} {runbook_host} {}", conf.proxy_text());
+        let checksum = hex(&Sha256::digest(compared));
         Ok(Some(Self {
             receiver: Receiver::parse(to)?,
             proxy: conf.web_proxy()?,

@@ -5,6 +5,7 @@ use anyhow::Context as _;
 use std::{
     io::{self, IsTerminal as _},
     path::PathBuf,
+    process::Command,
 };
 
 /// Returns whether there is a user who can answer a question.
@@ -52,6 +53,16 @@ pub(crate) fn read_line(question: &str, output: Output) -> anyhow::Result<String
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).context("read the reply from the terminal")?;
     Ok(reply)
+}
+
+/// Reads one line that the terminal does not show.
+pub(crate) fn read_hidden_line(question: &str, output: Output) -> anyhow::Result<String> {
+    let stty = |setting: &str| Command::new("stty").arg(setting).status().context("run stty to hide the input");
+    stty("-echo")?;
+    let line = read_line(question, output);
+    stty("echo")?;
+    output.prompt("\n")?;
+    Ok(line?.trim().to_owned())
 }
 
 /// Reads a token. Tokens from a file or standard input appear neither in the process list nor in the shell history or the log of sudo.

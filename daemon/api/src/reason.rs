@@ -67,14 +67,10 @@ pub enum ProblemReason {
     BackupTestFailed,
     /// A host has failed to archive the log.
     LogNotArchived,
-    /// The file `backup.conf` of a host has a mistake.
+    /// The backup settings of a host have a mistake, such as a line in `backup.conf` that has no effect.
     BackupSettingsWrong,
-    /// A voter lacks the backup destination or the encryption of the others.
-    BackupSettingsDiffer,
-    /// A host archives the log with settings that have been changed since.
-    BackupSettingsOutdated,
-    /// A voter lacks the address of notifications that the others have.
-    ReceiverDiffers,
+    /// Backups leave the servers unencrypted, and no operator has confirmed that.
+    BackupUnencrypted,
     /// A host is in maintenance.
     HostMaintenance,
     /// An instance of a service is in maintenance.
@@ -213,17 +209,11 @@ const BACKUP_FAILED: Remedy = on_its_host(Backup, "backup-restore.md", "sudo sys
 const BACKUP_TEST_FAILED: Remedy = on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
     .advice("correct the cause; then on each server");
 const LOG_NOT_ARCHIVED: Remedy = on_its_host(Backup, "backup-restore.md", "sudo journalctl --unit konsul-archive");
-const BACKUP_SETTINGS_WRONG: Remedy =
-    on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
-        .advice("correct the file, then run");
-const BACKUP_SETTINGS_DIFFER: Remedy =
-    on_its_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
-        .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run");
-const BACKUP_SETTINGS_OUTDATED: Remedy =
-    on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive");
-const RECEIVER_DIFFERS: Remedy =
-    on_its_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
-        .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run");
+const BACKUP_SETTINGS_WRONG: Remedy = on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
+    .advice("correct the cause, then run");
+const BACKUP_UNENCRYPTED: Remedy =
+    on_any_server(Backup, "backup-restore.md", "sudo konsulctl settings set backup.recipient=KEY")
+        .advice("name the public key that `age-keygen` prints, or `none` to confirm it");
 const HOST_MAINTENANCE: Remedy =
     on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it");
 const SERVICE_MAINTENANCE: Remedy =
@@ -271,9 +261,7 @@ impl ProblemReason {
             Self::BackupTestFailed => BACKUP_TEST_FAILED,
             Self::LogNotArchived => LOG_NOT_ARCHIVED,
             Self::BackupSettingsWrong => BACKUP_SETTINGS_WRONG,
-            Self::BackupSettingsDiffer => BACKUP_SETTINGS_DIFFER,
-            Self::BackupSettingsOutdated => BACKUP_SETTINGS_OUTDATED,
-            Self::ReceiverDiffers => RECEIVER_DIFFERS,
+            Self::BackupUnencrypted => BACKUP_UNENCRYPTED,
             Self::HostMaintenance => HOST_MAINTENANCE,
             Self::ServiceMaintenance => SERVICE_MAINTENANCE,
             Self::NotificationsRefused => NOTIFICATIONS_REFUSED,

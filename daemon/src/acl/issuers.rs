@@ -58,7 +58,6 @@ pub enum KeyFetchError {
 #[derive(Debug, Clone)]
 pub struct IssuerKeyCache {
     clock: Clock,
-    proxy: WebProxy,
     issuer_by_url: Arc<Mutex<HashMap<String, SharedCacheEntry>>>,
 }
 
@@ -88,8 +87,8 @@ struct DiscoveryDocument {
 }
 
 impl IssuerKeyCache {
-    pub(super) fn new(clock: Clock, proxy: WebProxy) -> IssuerKeyCache {
-        IssuerKeyCache { clock, proxy, issuer_by_url: Arc::default() }
+    pub(super) fn new(clock: Clock) -> IssuerKeyCache {
+        IssuerKeyCache { clock, issuer_by_url: Arc::default() }
     }
 
     /// Returns the claims of the token, if this method accepts it.
@@ -97,21 +96,29 @@ impl IssuerKeyCache {
         &self,
         method: &JwtLoginMethod,
         token: &str,
+        proxy: &WebProxy,
     ) -> Result<Map<String, Value>, LoginError> {
         let id = jwt::key_id(token)?;
-        let keys =
-            self.get_or_fetch_keys(&method.key_source, id.as_deref()).await.map_err(LoginError::KeysUnavailable)?;
+        let keys = self
+            .get_or_fetch_keys(&method.key_source, id.as_deref(), proxy)
+            .await
+            .map_err(LoginError::KeysUnavailable)?;
         Ok(method.verified_claims(token, &keys)?)
     }
 
     /// Checks whether the keys can be fetched. Called when a method is written.
-    pub async fn check_keys_available(&self, method: &JwtLoginMethod) -> Result<(), KeyFetchError> {
-        self.get_or_fetch_keys(&method.key_source, None).await.map(drop)
+    pub async fn check_keys_available(&self, method: &JwtLoginMethod, proxy: &WebProxy) -> Result<(), KeyFetchError> {
+        self.get_or_fetch_keys(&method.key_source, None, proxy).await.map(drop)
     }
 
     /// Returns the keys of an issuer. Cached keys are fetched again if they are old or lack the key `id`, but at most once per
     /// [`FETCH_INTERVAL_MIN`]. If the fetch fails, they stay in use up to the age [`STALE_KEYS_AGE_MAX`].
-    async fn get_or_fetch_keys(&self, source: &KeySource, id: Option<&str>) -> Result<Arc<PublicKeys>, KeyFetchError> {
+    async fn get_or_fetch_keys(
+        &self,
+        source: &KeySource,
+        id: Option<&str>,
+        proxy: &WebProxy,
+    ) -> Result<Arc<PublicKeys>, KeyFetchError> {
         let url = match source {
             KeySource::Inline(keys) => return Ok(Arc::new(keys.clone())),
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => url,
@@ -132,7 +139,7 @@ impl IssuerKeyCache {
         {
             return Err(KeyFetchError::CachedFailure(why.clone()));
         }
-        match fetch_keys(source, &self.proxy).await {
+        match fetch_keys(source, proxy).await {
             Ok(keys) => {
                 let keys = Arc::new(keys);
                 cached.fetched_keys = Some(FetchedKeys { keys: Arc::clone(&keys), fetched_at: now, last_attempt: now });
@@ -222,8 +229,8 @@ mod tests {
     async fn logins_that_wait_for_the_same_issuer_share_its_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let source = KeySource::Jwks(format!("http://{}/keys", listener.local_addr().unwrap()), Vec::new());
-        let (requested, issuers) =
-            (Arc::new(AtomicUsize::new(0)), IssuerKeyCache::new(Clock::start(), WebProxy::default()));
+        let (requested, issuers) = (Arc::new(AtomicUsize::new(0)), IssuerKeyCache::new(Clock::start()));
+        let proxy = WebProxy::default();
         let counter = Arc::clone(&requested);
         let server = tokio::spawn(async move {
             // The issuer closes every connection.
@@ -232,7 +239,8 @@ mod tests {
                 drop(connection);
             }
         });
-        let found = futures_util::future::join_all((0..10).map(|_| issuers.get_or_fetch_keys(&source, None))).await;
+        let found =
+            futures_util::future::join_all((0..10).map(|_| issuers.get_or_fetch_keys(&source, None, &proxy))).await;
         assert!(found.iter().all(Result::is_err), "{found:?}");
         assert_eq!(requested.load(Ordering::Relaxed), 1);
         server.abort();

@@ -6,8 +6,8 @@ use super::issuers::IssuerKeyCache;
 use super::policy_cache::CompiledPolicies;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
-use konsul_net::WebProxy;
-use konsul_state::{AclMode, Index, Permissions, ResolvedToken, StateError, View};
+use konsul_api::settings::SettingValues;
+use konsul_state::{AclMode, HostTokenId, Index, Permissions, ResolvedToken, StateError, View, is_host_accessor};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -41,12 +41,14 @@ pub struct Caller {
     delegated: Option<Arc<Permissions>>,
     /// Whether the client is on the host that it asks, and looks up hosts or services.
     is_local_lookup: bool,
+    /// The agent for whose applications the client acts, in addition to what its principal may do.
+    host: Option<Arc<HostTokenId>>,
 }
 
 impl Caller {
     /// Returns the client without an address.
     pub fn without_address(principal: Principal) -> Caller {
-        Caller { principal, address: None, delegated: None, is_local_lookup: false }
+        Caller { principal, address: None, delegated: None, is_local_lookup: false, host: None }
     }
 
     /// Returns a client in this datacenter.
@@ -57,6 +59,17 @@ impl Caller {
     /// Returns whether the client is on the host that it asks, and looks up hosts or services.
     pub fn is_local_lookup(&self) -> bool {
         self.is_local_lookup
+    }
+
+    /// Returns the same client with the grants of an agent.
+    #[must_use]
+    pub fn acting_for(self, host: Arc<HostTokenId>) -> Caller {
+        Caller { host: Some(host), ..self }
+    }
+
+    /// Returns whether the client is on the admin socket of an agent, and has sent no token.
+    pub fn acts_for_host(&self) -> bool {
+        self.host.is_some()
     }
 
     /// Returns whether the client has only the permissions of the anonymous token.
@@ -100,6 +113,7 @@ struct ResolverState {
     clock: Clock,
     refusals: Refusals,
     issuer_keys: IssuerKeyCache,
+    proxy_of_config: SettingValues,
     policies: CompiledPolicies,
 }
 
@@ -111,18 +125,19 @@ pub fn needs_token(view: &View, caller: &Caller) -> Result<bool, StateError> {
 impl AclResolver {
     /// Creates the access control for clients of this datacenter.
     pub fn new(datacenter: &str, clock: Clock) -> AclResolver {
-        AclResolver::with_proxy(datacenter, clock, WebProxy::default())
+        AclResolver::with_proxy(datacenter, clock, SettingValues::new())
     }
 
-    /// Also names the web proxy through which logins fetch the keys of issuers.
-    pub fn with_proxy(datacenter: &str, clock: Clock, proxy: WebProxy) -> AclResolver {
+    /// Also takes the section `[proxy]` of the configuration, in the form of stored settings.
+    pub fn with_proxy(datacenter: &str, clock: Clock, proxy_of_config: SettingValues) -> AclResolver {
         let refusals = Refusals::default();
         refusals.clear(clock.wall().as_millis());
         AclResolver(Arc::new(ResolverState {
             datacenter: datacenter.to_owned(),
             clock,
             refusals,
-            issuer_keys: IssuerKeyCache::new(clock, proxy),
+            issuer_keys: IssuerKeyCache::new(clock),
+            proxy_of_config,
             policies: CompiledPolicies::default(),
         }))
     }
@@ -130,6 +145,11 @@ impl AclResolver {
     /// Returns the requests that this node refused, or would have refused in watch mode.
     pub fn refusals(&self) -> &Refusals {
         &self.0.refusals
+    }
+
+    /// Returns the web proxy of the configuration, which logins use until the cluster has imported it.
+    pub fn proxy_of_config(&self) -> &SettingValues {
+        &self.0.proxy_of_config
     }
 
     /// Returns the issuers whose signed tokens clients log in with.
@@ -166,6 +186,10 @@ impl AclResolver {
         } else {
             self.guard_in_datacenter(caller, None, view)?
         };
+        // A host finds all services, but sees the details of checks only for its own applications.
+        if guard.accessor().is_some_and(|accessor| is_host_accessor(&accessor)) {
+            return Ok(with_lookup_rule(guard, true));
+        }
         let is_concerned = !guard.allows_all() && (caller.is_local_lookup || caller.principal == Principal::Anonymous);
         if is_concerned && view.acl_allows_local_lookup()? {
             return Ok(with_lookup_rule(guard, caller.is_local_lookup));
@@ -176,7 +200,10 @@ impl AclResolver {
     /// Returns the caller that stands for all tokens with the present permissions of this one; `None`: it has no token that is enforced.
     /// The result stays valid when the token changes, so a client has to compare it again before it gets a response.
     pub fn caller_for_equal_tokens(&self, caller: &Caller, view: &View) -> Result<Option<Caller>, AccessError> {
-        if !matches!(caller.principal, Principal::Bearer(_)) || view.acl_mode()? != AclMode::On {
+        if !matches!(caller.principal, Principal::Bearer(_))
+            || caller.acts_for_host()
+            || view.acl_mode()? != AclMode::On
+        {
             return Ok(None);
         }
         let token = self.unexpired_token(caller, None, view)?.ok_or(AccessError::UnknownToken)?;
@@ -237,7 +264,19 @@ impl AclResolver {
     ) -> Result<Option<Arc<ResolvedToken>>, StateError> {
         let now_ms = self.0.clock.wall().as_millis();
         let token = self.resolve_token(caller.principal, other_datacenter, view)?;
-        Ok(token.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms).map(Arc::new))
+        let Some(token) = token.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms) else {
+            return Ok(None);
+        };
+        if other_datacenter.is_none()
+            && let Some(host) = &caller.host
+            && let Some(mut granted) = self.token_of_secret(Some(host.secret_hash()), view)?
+        {
+            // A grant takes nothing away from what the anonymous token or the default token of the host allows.
+            granted.permissions.include(&token.permissions);
+            let modify_index = granted.modify_index.max(token.modify_index);
+            return Ok(Some(Arc::new(ResolvedToken { modify_index, expires_ms: token.expires_ms, ..granted })));
+        }
+        Ok(Some(Arc::new(token)))
     }
 
     /// Returns the token whose secret has this hash, or else the anonymous one, even if it has expired.

@@ -12,6 +12,10 @@ pub const MEMBER_DEMOTE: &str = "member.demote";
 pub const MEMBER_DUPLICATE: &str = "member.duplicate";
 /// An agent was removed.
 pub const AGENT_REMOVE: &str = "agent.remove";
+/// An agent was granted applications.
+pub const AGENT_ALLOW: &str = "agent.allow";
+/// Applications were withdrawn from an agent.
+pub const AGENT_WITHDRAW: &str = "agent.withdraw";
 /// A link to or from another datacenter was created.
 pub const LINK_CREATE: &str = "link.create";
 /// The policy of a link was changed.
@@ -31,6 +35,8 @@ pub const REBOOT_END: &str = "reboot.end";
 pub const REBOOT_CANCEL: &str = "reboot.cancel";
 /// Autopilot was configured.
 pub const AUTOPILOT_SET: &str = "autopilot.set";
+/// The settings of backups, notifications or the web proxy were changed or imported.
+pub const SETTINGS_CHANGE: &str = "settings.change";
 /// Access control was switched off, to watch mode, or on.
 pub const ACL_MODE: &str = "acl.mode";
 /// A token, policy or role was created, changed or deleted.

@@ -3,6 +3,7 @@
 //! A cluster takes settings only from the archive of another one. Its own archive has earlier settings, which an operator has changed since.
 
 use super::restore::RestoreError;
+use crate::cluster_settings::StoredSettings;
 use crate::raft::{AutopilotConfig, Consensus, ProposeError};
 use crate::telemetry::chain;
 use konsul_api::archive::RestoreCoverage;
@@ -131,6 +132,12 @@ impl SettingsRestore {
             if here.link(&link.value.datacenter)?.is_none() {
                 coverage.left_behind.push(format!("the link with {}", link.value.datacenter));
             }
+        }
+        if is_of_other && !StoredSettings::in_force(archive)?.settings.is_empty() {
+            coverage.left_behind.push("the settings of backups, notifications and the proxy".to_owned());
+        }
+        if is_of_other && archive.has_grants()? {
+            coverage.left_behind.push("the applications granted to agents".to_owned());
         }
         for table in archive.filled_tables()? {
             if let Treatment::LeftBehind(what) = treatment(table) {

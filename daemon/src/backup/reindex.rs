@@ -7,9 +7,10 @@
 
 use super::registrations::{absent_host_registration, member_hosts};
 use super::restore::OwnedKvEntry;
+use crate::cluster_settings;
 use konsul_state::{
     AdmitMember, AuditEvent, CatalogWrite, Command, DecodeError, ExpireSessions, Index, Outcome, Proposal as _,
-    Restore, StateError, Store, VERSION_OF_KEY_SWITCH,
+    Restore, StateError, Store, VERSION_OF_KEY_SWITCH, WriteClusterRecord,
 };
 
 /// Bytes of keys and values that are staged in one transaction.
@@ -47,6 +48,11 @@ pub fn reindex_restored_state(
     let id = *uuid::Uuid::new_v4().as_bytes();
     let mut log = CommandApplier { store, next_index: first };
     log.end_sessions()?;
+    log.clear_settings()?;
+    // The archive may be older than a withdrawal, or than the theft of a host.
+    let mut batch = store.batch()?;
+    batch.delete_grants_of_copy()?;
+    batch.commit()?;
 
     // The keys get their new indexes from a restore of the state into itself.
     log.repeat_until_swept(Restore::Begin { id })?;
@@ -102,6 +108,17 @@ impl CommandApplier<'_> {
     fn stage_keys(&mut self, id: [u8; 16], chunk: &[OwnedKvEntry]) -> Result<(), ReindexError> {
         let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
         self.apply(&Command::Restore(Restore::Stage { id, entries })).map(drop)
+    }
+
+    /// The new cluster has the id of the archived one, and may be a drill. It must not use that cluster's bucket or receiver.
+    fn clear_settings(&mut self) -> Result<(), ReindexError> {
+        for key in [cluster_settings::RECORD_KEY, cluster_settings::TRIAL_RECORD_KEY] {
+            let index = self.store.view()?.cluster_record(key)?.map(|(_, index)| index.get());
+            if let Some(index) = index {
+                self.apply(&Command::Record(WriteClusterRecord { key, value: &[], index }))?;
+            }
+        }
+        Ok(())
     }
 
     fn end_sessions(&mut self) -> Result<(), ReindexError> {

@@ -1,6 +1,7 @@
-//! The settings for backups and notifications that the host of each member has reported, and those of the cluster that follow from them.
+//! Where the services of each member write, as they have reported it, and the backup destination of the cluster.
 
 use super::report::{ReportError, decode_or_default, update_record};
+use crate::cluster_settings::StoredSettings;
 use crate::raft::Consensus;
 use konsul_api::archive::{BackupDestination, BackupSettings, MemberBackupSettings};
 use konsul_state::{StateError, View, encode_versioned, fields};
@@ -54,28 +55,13 @@ impl SettingsRecord {
         let previous = self.servers.iter().find(|server| server.node_id == node_id);
         let mut reporter = ServerSettings { node_id, ..previous.cloned().unwrap_or_default() };
         reporter.merge(settings);
-        let has_member_with_destination = self
-            .servers
-            .iter()
-            .chain([&reporter])
-            .any(|server| is_member(server.node_id) && server.configured_destination().is_some());
-        self.servers.retain(|server| {
-            // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
-            let is_remembered = server.configured_destination().is_some() && !has_member_with_destination;
-            server.node_id != node_id && (is_member(server.node_id) || is_remembered)
-        });
+        self.servers.retain(|server| server.node_id != node_id && is_member(server.node_id));
         self.servers.push(reporter);
         self.servers.sort_by_key(|server| server.node_id);
     }
 }
 
 impl ServerSettings {
-    /// Returns the destination that an operator has configured there for the cluster.
-    fn configured_destination(&self) -> Option<BackupDestination> {
-        let destination = self.destination.as_ref()?.to_api();
-        if destination.is_configured() && !self.is_extra_copy { Some(destination) } else { None }
-    }
-
     /// Applies a report. Settings that it omits stay unchanged.
     fn merge(&mut self, settings: &BackupSettings) {
         if let Some(destination) = &settings.destination {
@@ -117,7 +103,7 @@ pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -
 }
 
 /// Adds their settings to the members, and sorts them by id. Returns nothing before the first report.
-pub fn members_with_settings(
+pub(super) fn members_with_settings(
     view: &View,
     members: impl Iterator<Item = MemberBackupSettings>,
 ) -> Result<Vec<MemberBackupSettings>, StateError> {
@@ -133,29 +119,19 @@ pub fn members_with_settings(
     Ok(members)
 }
 
-/// Returns the configured destination of a former member.
-pub fn former_member_destination(
+/// Returns the backup destination of the cluster: the stored one, or else that which the leader or the oldest voter has reported.
+pub(super) fn cluster_destination(
     view: &View,
-    members: &[MemberBackupSettings],
+    servers: &[MemberBackupSettings],
+    leader_id: Option<u64>,
 ) -> Result<Option<BackupDestination>, StateError> {
-    let SettingsRecord { servers, .. } =
-        decode_or_default(RECORD_VERSION, view.cluster_record(SETTINGS_RECORD_KEY)?.map(|(record, _)| record))?;
-    let former = servers.iter().filter(|server| members.iter().all(|member| member.id != server.node_id));
-    Ok(former.rev().find_map(ServerSettings::configured_destination))
-}
-
-/// Returns the backup destination of the cluster, and a voter that has it. The safest destination wins, so voters with the default settings
-/// never outvote a configured one. Among equally safe destinations, the one with the most voters wins, and then that of the oldest voter.
-pub fn cluster_destination(servers: &[MemberBackupSettings]) -> Option<(&BackupDestination, &MemberBackupSettings)> {
+    if let Some(stored) = StoredSettings::in_force(view)?.destination() {
+        return Ok(Some(stored));
+    }
     let voters = servers.iter().filter(|server| server.voter && !server.settings.own_copy);
-    let candidates: Vec<_> =
-        voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
-    // Reversed, because `max_by_key` returns the last of several maxima, and the oldest voter comes first.
-    candidates.iter().copied().rev().max_by_key(|(destination, _)| {
-        let voter_count = candidates.iter().filter(|(other, _)| other == destination).count();
-        let safety = (destination.is_configured(), destination.is_bucket(), !destination.encryption.is_empty());
-        (safety, voter_count)
-    })
+    let reporter =
+        voters.filter(|server| server.settings.destination.is_some()).min_by_key(|server| Some(server.id) != leader_id);
+    Ok(reporter.and_then(|server| server.settings.destination.clone()))
 }
 
 #[cfg(test)]

@@ -81,7 +81,10 @@ pub(crate) const SECTIONS: [(&str, &str); 14] = [
     ("https", "Connections from clients by TLS."),
     ("agent", "Services of this host and their health checks."),
     ("dns", "Names of hosts and services, for resolvers."),
-    ("proxy", "Web proxy for the public keys that logins need. Backups and notifications have theirs in backup.conf."),
+    (
+        "proxy",
+        "The web proxy of 1.1.0. `konsulctl upgrade finalize` imports it, and `konsulctl settings` then replaces it.",
+    ),
     ("log", "Log."),
     ("telemetry", "Traces of requests across all nodes."),
 ];
@@ -433,12 +436,10 @@ keys! {
         &["Maximum number of TCP connections from one address (for IPv6, from one /64)."]),
 
     PROXY_URL: Option<String> = key("proxy.url", Kind::PROXY_URL, "\"http://proxy.example.net:3128\"",
-        &["Proxy through which a server fetches JWKS and OpenID Connect documents. Connections of the cluster, checks, traces",
-          "and discovery never use it. Every user can read this file and the Environment= of a unit, so set a URL with a password",
-          "as KONSUL_PROXY_URL in an EnvironmentFile= with mode 0600. Special characters need percent-encoding, as %40 for @.",
-          "Default: none, whatever HTTPS_PROXY is."]),
+        &["Proxy through which a server fetches the keys for logins, only until the upgrade from 1.1.0 is finalized.",
+          "Afterwards this key has no effect: use `konsulctl settings set proxy.url=…`. Default: none."]),
     PROXY_NO_PROXY: Vec<String> = key("proxy.no_proxy", Kind::PROXY_EXCEPTIONS, "[]",
-        &["Domains, addresses and networks that are reached without the proxy, as [\"example.net\", \"10.0.0.0/8\"]."]),
+        &["Domains, addresses and networks that are reached without that proxy, as [\"example.net\", \"10.0.0.0/8\"]."]),
 
     LOG_LEVEL: LogFilter = reloadable(key("log.level", Kind::LogFilter, "\"info\"",
         &["off, error, warn, info, debug or trace; also by part: \"info,konsuld::raft=debug\"."])),

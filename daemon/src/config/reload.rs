@@ -3,7 +3,7 @@
 use super::{Args, Config, ConfigError, DEFAULT_CONFIG_PATH, MergedLayers, Problem, Settings};
 use super::{keys, print, read_layers, shared};
 use crate::problems::SharedSetting;
-use konsul_net::WebProxy;
+use konsul_api::settings::{PROXY_EXCEPT, PROXY_URL, SettingValues};
 use std::path::Path;
 
 /// The configuration in force, and its sources.
@@ -59,11 +59,12 @@ impl LoadedConfig {
         shared::shared_settings(&self.settings)
     }
 
-    /// Returns the web proxy for the keys of issuers.
-    pub fn web_proxy(&self) -> WebProxy {
+    /// Returns the section `[proxy]` in the form of the stored settings that replace it.
+    pub fn web_proxy(&self) -> SettingValues {
         let url = self.settings.get(&keys::PROXY_URL).unwrap_or_default();
-        WebProxy::new(&url, &url, &self.settings.get(&keys::PROXY_NO_PROXY).join(","))
-            .expect("the key's kind has checked it")
+        let except = self.settings.get(&keys::PROXY_NO_PROXY).join(",");
+        let values = [(PROXY_URL.to_owned(), url), (PROXY_EXCEPT.to_owned(), except)];
+        values.into_iter().filter(|(_, value)| !value.is_empty()).collect()
     }
 
     /// Returns the path of the file, which need not exist.

@@ -1,9 +1,8 @@
-//! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
+//! Backup jobs that have failed and have not succeeded since, and backups that leave the servers unencrypted.
 
-use crate::backup::{
-    BackupJobFailure, FORMER_SERVER_LABEL, cluster_destination, former_member_destination, members_with_settings,
-};
-use konsul_api::archive::{BackupDestination, BackupOperation, MemberBackupSettings};
+use crate::backup::{BackupJobFailure, FORMER_SERVER_LABEL};
+use crate::cluster_settings::{ALL_HOSTS, StoredSettings};
+use konsul_api::archive::BackupOperation;
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
@@ -27,7 +26,7 @@ fn failed_job_problem(kind: BackupOperation, failure: BackupJobFailure, host: &s
         BackupOperation::Saved => format!("the backup on {host} has failed"),
         BackupOperation::Verified => format!("the test restore of a backup on {host} has failed"),
         BackupOperation::Log => format!("the log is not archived on {host}"),
-        BackupOperation::Settings => format!("the file backup.conf on {host} has a mistake"),
+        BackupOperation::Settings => format!("the backup settings on {host} have a mistake"),
     };
     let reason = match kind {
         BackupOperation::Saved => ProblemReason::BackupFailed,
@@ -45,153 +44,28 @@ fn failed_job_problem(kind: BackupOperation, failure: BackupJobFailure, host: &s
     }
 }
 
-/// Compares the settings that the hosts of the members have reported.
-pub(super) fn settings_problems(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
-    let server = |member: &Member| MemberBackupSettings {
-        id: member.id,
-        node: member.name.clone(),
-        voter: member.voter,
-        ..MemberBackupSettings::default()
-    };
-    let servers = members_with_settings(view, members.iter().map(server))?;
-    let lost = former_member_destination(view, &servers)?.and_then(|former| lost_destination(&former, &servers));
-    Ok(differing_settings(&servers).into_iter().chain(lost).collect())
-}
-
-/// Returns a problem if the last voter with a configured destination was replaced by voters without one.
-fn lost_destination(former: &BackupDestination, servers: &[MemberBackupSettings]) -> Option<Problem> {
-    if cluster_destination(servers).is_some_and(|(present, _)| present.is_configured()) {
-        return None;
-    }
-    let voter = servers.iter().find(|server| server.voter && !server.settings.own_copy)?;
-    let text = "no voter has the backup destination of the former servers".to_owned();
-    let cause = format!("they saved to {former}; set KONSUL_BACKUP_TO in /etc/konsul/backup.conf on each voter");
-    Some(server_problem(voter, "backup-destination-lost", ProblemReason::BackupSettingsWrong, text, cause))
-}
-
-fn differing_settings(servers: &[MemberBackupSettings]) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for server in servers {
-        problems.extend(destination_mismatch(server, servers));
-        problems.extend(outdated_log_destination(server));
-        problems.extend(notify_receiver_mismatch(server, servers));
-    }
-    problems
-}
-
-/// Returns a problem if this voter does not save to the destination of the cluster. A server that keeps a copy of its own is exempt.
-fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
-    if !server.voter || server.settings.own_copy {
-        return None;
-    }
-    let (wanted, model) = cluster_destination(servers)?;
-    let deviation = match &server.settings.destination {
-        Some(own) if own != wanted => format!("saves to {own}"),
-        None if server.must_report && (wanted.is_configured() || !wanted.encryption.is_empty()) => {
-            "has reported no destination".to_owned()
+/// Returns a problem for each destination that was imported without a recipient, until an operator has decided on its encryption.
+pub(super) fn unencrypted_destinations(view: &View) -> Result<Vec<Problem>, StateError> {
+    let stored = StoredSettings::in_force(view)?;
+    let problems = stored.unconfirmed_plain_destinations().map(|setting| {
+        let id = match setting.host.as_str() {
+            ALL_HOSTS => "backup-unencrypted".to_owned(),
+            host => format!("backup-unencrypted/{host}"),
+        };
+        let text = format!("the backups in {} are not encrypted", setting.value);
+        let cause = "they reveal every key to all who can read them".to_owned();
+        Problem {
+            explanation: Explanation { cause, ..Explanation::default() },
+            ..Problem::new(id, ProblemReason::BackupUnencrypted, Severity::Warning, text)
         }
-        Some(_) | None => return None,
-    };
-    let text = format!("{} lacks the backup settings of {}", server.node, model.node);
-    let cause = format!("{} {deviation}, but {} saves to {wanted}", server.node, model.node);
-    Some(server_problem(server, "backup-destination", ProblemReason::BackupSettingsDiffer, text, cause))
-}
-
-fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
-    let log = server.settings.log.as_ref()?;
-    let daily = server.settings.destination.as_ref()?;
-    if log == daily {
-        return None;
-    }
-    let text = format!("{} archives the log with earlier settings", server.node);
-    let cause = format!("the log goes to {log}, but backups go to {daily}");
-    Some(server_problem(server, "backup-outdated", ProblemReason::BackupSettingsOutdated, text, cause))
-}
-
-/// Returns a problem if this voter lacks the notification receiver that most servers use. Only receivers of voters are candidates.
-fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
-    let is_voter_with_receiver =
-        |one: &&MemberBackupSettings| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
-    let user_count = |one: &&MemberBackupSettings| {
-        servers.iter().filter(|other| other.settings.receiver == one.settings.receiver).count()
-    };
-    // `max_by_key` returns the last maximum, so the reversal lets the first server win a tie.
-    let model = servers.iter().rev().filter(is_voter_with_receiver).max_by_key(user_count)?;
-    let is_receiver_known = server.must_report || server.settings.receiver.is_some();
-    let deviates = server.voter && is_receiver_known && server.settings.receiver != model.settings.receiver;
-    if !deviates {
-        return None;
-    }
-    let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
-    let cause = format!("messages that only {} can send do not reach that receiver", server.node);
-    Some(server_problem(server, "receiver", ProblemReason::ReceiverDiffers, text, cause))
-}
-
-fn server_problem(
-    server: &MemberBackupSettings,
-    subject: &str,
-    reason: ProblemReason,
-    text: String,
-    cause: String,
-) -> Problem {
-    Problem {
-        name: server.node.clone(),
-        hosts: vec![server.node.clone()],
-        explanation: Explanation { cause, ..Explanation::default() },
-        ..Problem::new(format!("{subject}/{}", server.node), reason, Severity::Warning, text)
-    }
+    });
+    Ok(problems.collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::problems::cluster::tests::status;
-    use konsul_api::archive::DEFAULT_DESTINATION;
-    use serde_json::json;
-
-    #[test]
-    fn differing_backup_settings_are_a_problem_on_a_voter_but_not_at_a_second_site() {
-        let bucket = json!({ "location": "s3://b", "encryption": "k" });
-        let plain = json!({ "location": "s3://b", "encryption": "" });
-        let local = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
-        // How n1 and n2 differ from n3.
-        for (change, expected) in [
-            (json!({}), vec![]),
-            (json!({ "destination": local }), vec!["backup-destination"]),
-            (json!({ "destination": plain }), vec!["backup-destination"]),
-            (json!({ "destination": local, "own_copy": true }), vec![]),
-            (json!({ "destination": local, "receiver": "", "voter": false }), vec![]),
-            (json!({ "log": plain }), vec!["backup-outdated"]),
-            (json!({ "receiver": "" }), vec!["receiver"]),
-            (json!({ "destination": null, "receiver": null }), vec!["backup-destination", "receiver"]),
-            (json!({ "destination": null, "receiver": null, "must_report": false }), vec![]),
-        ] {
-            let servers = [1, 2, 3].map(|id| {
-                let mut server = json!({ "id": id, "node": format!("n{id}"), "voter": true, "must_report": true,
-                                         "destination": bucket, "receiver": "r" });
-                if id < 3 {
-                    server.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-                }
-                serde_json::from_value::<MemberBackupSettings>(server).unwrap()
-            });
-            let found: Vec<String> = differing_settings(&servers).into_iter().map(|problem| problem.id).collect();
-            let of_host = |host| expected.iter().map(move |subject| format!("{subject}/{host}"));
-            assert_eq!(found, of_host("n1").chain(of_host("n2")).collect::<Vec<_>>(), "{change}");
-        }
-    }
-
-    #[test]
-    fn a_lost_destination_is_reported_after_its_last_server_was_replaced() {
-        let former = BackupDestination { location: "s3://b".to_owned(), encryption: String::new() };
-        for (location, own_copy, is_problem) in
-            [(DEFAULT_DESTINATION, false, true), (DEFAULT_DESTINATION, true, false), ("s3://other", false, false)]
-        {
-            let voter = json!({ "id": 9, "node": "n1", "voter": true, "must_report": true, "own_copy": own_copy,
-                                "destination": { "location": location, "encryption": "" } });
-            let found = lost_destination(&former, &[serde_json::from_value(voter).unwrap()]);
-            assert_eq!(found.is_some(), is_problem, "{location} {own_copy}");
-        }
-    }
 
     #[test]
     fn a_failed_destination_test_stays_a_problem_after_its_server_is_gone() {

@@ -171,6 +171,9 @@ pub(super) fn overdue_backups(reported: &LastBackupRuns, times: NowAndClusterAge
 struct NotifierQueue {
     #[serde(default)]
     queue: Vec<QueuedNotification>,
+    /// Why the last attempt to send the first one has failed.
+    #[serde(default)]
+    failure: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -181,11 +184,16 @@ struct QueuedNotification {
 
 /// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS_KEY`]. The notifier itself reports a value that it cannot read.
 pub(super) fn undelivered_notifications(record: &[u8], now_ms: u64) -> Option<Problem> {
-    let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
-    let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > NOTIFICATION_AGE_MS_MAX)?;
+    let NotifierQueue { queue, failure } = serde_json::from_slice(record).ok()?;
+    let first = queue
+        .first()
+        .filter(|first| !failure.is_empty() || now_ms.saturating_sub(first.time) > NOTIFICATION_AGE_MS_MAX)?;
     let text = "the notification receiver does not accept messages".to_owned();
     let found = Problem::new("notifications".to_owned(), ProblemReason::NotificationsRefused, Severity::Warning, text);
-    Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
+    // A client that may write the key chooses this text.
+    let cause = konsul_api::text::escape_single_line(failure.as_bytes()).chars().take(500).collect();
+    let explanation = Explanation { cause, ..found.explanation.clone() };
+    Some(Problem { count: to_u64(queue.len()), since: Some(first.time), explanation, ..found })
 }
 
 /// When the certificates end that this node knows, in milliseconds since 1970.
@@ -322,7 +330,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn notifications_undelivered_for_over_five_minutes_are_a_problem() {
+    fn a_notification_that_was_refused_or_has_waited_for_five_minutes_is_a_problem() {
         let waiting = |minutes: u64| {
             let time = NOW_MS - minutes * 60_000;
             let record =
@@ -330,6 +338,9 @@ pub(super) mod tests {
             undelivered_notifications(record.to_string().as_bytes(), NOW_MS)
         };
         assert_eq!(waiting(5), None);
+        let refused = json!({ "queue": [{ "time": NOW_MS }], "failure": "the receiver answers 400" }).to_string();
+        let cause = undelivered_notifications(refused.as_bytes(), NOW_MS).unwrap().explanation.cause;
+        assert_eq!(cause, "the receiver answers 400");
         let found = waiting(6).unwrap();
         assert_eq!((found.since, found.count), (Some(NOW_MS - 360_000), 2));
         assert_eq!(undelivered_notifications(br#"{"queue":[]}"#, NOW_MS), None);

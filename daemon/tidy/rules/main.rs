@@ -48,7 +48,7 @@ const FLOORS: [&[&str]; 14] = [
     &["checks", "storage"],
     &["peer"],
     &["raft"],
-    &["audit", "restart"],
+    &["audit", "cluster_settings", "restart"],
     &["acl", "backup", "cluster"],
     &["issuer", "link", "prepared_query", "problems"],
     &["dns", "leader"],

@@ -12,11 +12,10 @@ use crate::{
     backup_conf::{BackupConf, ENV_BACKUP_OPTIONS},
     exit::{Exit, ExitError, precondition_error},
     file::ScratchFile,
-    format::checksum::short_hash,
     precondition,
 };
 use anyhow::{Context as _, bail};
-use konsul_api::{sync::lock, text};
+use konsul_api::{settings::recipients_hash, sync::lock, text};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
     ffi::OsString,
@@ -203,13 +202,11 @@ impl Recipients {
         self.recipients.push(recipient);
     }
 
-    /// Returns a hash by which servers compare their recipients, or an empty text without any. A file counts by its name.
+    /// Returns the hash by which reports name the recipients, or an empty text without any. A file counts by its name.
     pub(crate) fn hash(&self) -> String {
         let files = self.files.iter().map(|file| file.display().to_string());
-        let mut all: Vec<String> = self.recipients.iter().cloned().chain(files).collect();
-        all.sort();
-        all.dedup();
-        if all.is_empty() { String::new() } else { short_hash(&all.join("\n"), 8) }
+        let all: Vec<String> = self.recipients.iter().cloned().chain(files).collect();
+        recipients_hash(all.iter().map(String::as_str).collect())
     }
 
     /// Like `from_conf`, but a mistyped option for encryption is an error, so that nothing is written in plain form.

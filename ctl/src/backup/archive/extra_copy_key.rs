@@ -1,6 +1,6 @@
 //! The key with which a user reads the extra copies that the same user has saved into a directory of this host.
 //!
-//! Such a copy is encrypted for the recipients of `backup.conf`, because it may leave the host. Usually no server has their private key,
+//! Such a copy is encrypted for the recipients of the settings, because it may leave the host. Usually no server has their private key,
 //! but a script that saves before a risky change has to be able to roll back. So this key is one more recipient. It opens nothing in the
 //! configured destination.
 

@@ -183,7 +183,7 @@ fn mount_root_and_target(mountinfo_line: &str) -> Option<(&str, &str)> {
 pub(crate) fn prepare_path(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     if fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(dir, &mounts)) {
         return Err(precondition_error(format!(
-            "{} is deleted when this service ends; name another directory in KONSUL_BACKUP_TO",
+            "{} is deleted when this service ends; name another directory in the setting backup.to",
             dir.display()
         )));
     }

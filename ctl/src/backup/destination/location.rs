@@ -77,16 +77,16 @@ impl BackupLocation {
         }
     }
 
-    /// Returns the recipients of new files in this location: those that the command line has `named`, or else those of `backup.conf`.
+    /// Returns the recipients of new files in this location: those that the command line has `named`, or else those of the settings.
     ///
-    /// If an extra copy inherits the recipients of `backup.conf`, this prints a note. For such a copy in a directory, it also adds the
+    /// If an extra copy inherits the recipients of the settings, this prints a note. For such a copy in a directory, it also adds the
     /// user's own key, which it creates on first use.
     pub(crate) fn effective_recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
         let mut recipients = named.or_from_backup_conf()?;
         let inherits_recipients = named.is_unspecified() && !recipients.is_empty();
         if inherits_recipients && self.holds_only_extra_copies() && *self != Self::default_destination() {
             let mut note =
-                "Note: without --no-encryption, this copy is encrypted for the recipients of backup.conf".to_owned();
+                "Note: without --no-encryption, this copy is encrypted for the recipients of the backups".to_owned();
             if let Self::Path(_) = self {
                 match extra_copy_key::get_or_create_recipient() {
                     Ok(user_recipient) => {

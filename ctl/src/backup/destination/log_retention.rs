@@ -348,13 +348,13 @@ fn disk_full_error(destination: &BackupLocation, reserve_bytes: u64, old_log: Lo
     );
     let remedy = match old_log {
         LogEvictionPolicy::RemoveIfDiskFull => {
-            "free space there, or name another destination in KONSUL_BACKUP_TO. `konsulctl snapshot list` shows backups from \
-             before a recovery, which are never removed automatically".to_owned()
+            "free space there, or name another destination in the setting backup.to. `konsulctl snapshot list` shows backups from \
+             before a recovery, which are never removed automatically"
         }
-        LogEvictionPolicy::NeverRemove => format!(
-            "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
-             {ENV_ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
-        ),
+        LogEvictionPolicy::NeverRemove => {
+            "the log there has no bounds, so none of it is removed. Free space, or restore the default bounds: sudo konsulctl \
+             settings unset backup.log_keep"
+        }
     };
     anyhow!("{problem}; {remedy}")
 }
@@ -464,7 +464,7 @@ mod tests {
         // No disk has space for this many bytes.
         let refused = ensure_space(&destination, &History::new("c", 0), u64::MAX, unlimited, Output::new(false)).await;
         let error = refused.expect_err("no space").to_string();
-        assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
+        assert!(error.contains("Free space") && error.contains("backup.log_keep"), "{error}");
 
         let bounds = LogRetention { keep_days: Some(30), keep_mib: None };
         assert_eq!(bounds.eviction_policy(), LogEvictionPolicy::from_options("--keep-mib=4096"));

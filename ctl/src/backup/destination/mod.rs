@@ -1,6 +1,6 @@
 //! A backup destination, which is a directory or a bucket: its files, their names, and their retention.
 
-pub(super) mod bucket;
+pub(crate) mod bucket;
 pub(crate) mod cluster_backups;
 pub(crate) mod history;
 pub(crate) mod listing;

@@ -16,7 +16,14 @@ mod net;
 mod notifications;
 mod settings;
 
-use crate::{backup_conf::BackupConf, context::Context, exit::Exit, format::duration::now_ms, output};
+use crate::{
+    backup_conf::{BackupConf, SettingsUser},
+    cluster::host_settings,
+    context::Context,
+    exit::Exit,
+    format::duration::now_ms,
+    output,
+};
 use agent::DetectedNode;
 use finding::{Finding, FindingLevel};
 use host::DaemonProcess;
@@ -55,10 +62,14 @@ struct Report {
 pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Result<Exit> {
     let (settings, settings_finding) = DaemonSettings::load(doctor.config.as_deref(), context);
     let mut findings = vec![settings_finding];
-    let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;
     let is_agent = matches!(node, DetectedNode::Agent(_));
     let is_reachable = !matches!(node, DetectedNode::Unreachable(_));
+    if matches!(node, DetectedNode::Server) {
+        // The other checks report a server that has stopped answering.
+        host_settings::load(SettingsUser::Command, context).await.unwrap_or(());
+    }
+    let conf = BackupConf::read_configured();
     if !is_agent {
         // An agent stores no data of the cluster.
         findings.extend(disk::check(&settings));

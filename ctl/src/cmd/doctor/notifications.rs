@@ -1,6 +1,6 @@
 //! Checks whether messages about failures would arrive.
 
-use super::finding::{Finding, ok, problem, warning};
+use super::finding::{Finding, ok, problem};
 use crate::{
     context::Context,
     format::duration::now_ms,
@@ -19,8 +19,9 @@ pub(super) async fn check(context: &Context) -> Option<Finding> {
 }
 
 fn check_delivery(condition: &NotifierStatus, now_ms: u64) -> Option<Finding> {
-    let NotifierStatus { is_configured, queued_messages, oldest_queued_at_ms, notifying_nodes } = condition;
-    if *queued_messages > 0 && now_ms.saturating_sub(*oldest_queued_at_ms) > UNDELIVERED_AGE_MS_MAX {
+    let NotifierStatus { is_configured, queued_messages, oldest_queued_at_ms, failure } = condition;
+    let has_waited_long = now_ms.saturating_sub(*oldest_queued_at_ms) > UNDELIVERED_AGE_MS_MAX;
+    if *queued_messages > 0 && (has_waited_long || !failure.is_empty()) {
         let since = output::with_age(&rfc3339(*oldest_queued_at_ms), now_ms);
         let found = format!(
             "{} not accepted by the receiver since {since}",
@@ -30,17 +31,11 @@ fn check_delivery(condition: &NotifierStatus, now_ms: u64) -> Option<Finding> {
     }
     match is_configured {
         Err(wrong) => {
-            let remedy = "correct /etc/konsul/backup.conf, then run: systemctl restart konsul-notify";
+            let remedy = "correct that; see: konsulctl settings set --help";
             Some(problem(CHECK_NAME, wrong.to_string(), remedy))
         }
-        Ok(true) => Some(ok(CHECK_NAME, "this host has a receiver, and no message waits for long")),
-        Ok(false) if notifying_nodes.is_empty() => None,
-        Ok(false) => {
-            let others = notifying_nodes.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-            let remedy =
-                "set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as there, then run: systemctl restart konsul-notify";
-            Some(warning(CHECK_NAME, format!("this host has no receiver, unlike {others}"), remedy))
-        }
+        Ok(true) => Some(ok(CHECK_NAME, "a receiver is set, and no message waits for it")),
+        Ok(false) => None,
     }
 }
 
@@ -48,28 +43,20 @@ fn check_delivery(condition: &NotifierStatus, now_ms: u64) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::{cmd::doctor::finding::FindingLevel, exit::usage_error};
-    use std::collections::BTreeSet;
 
     #[test]
-    fn doctor_reports_undelivered_notifications_and_a_host_without_a_receiver() {
+    fn doctor_reports_a_notification_as_soon_as_the_receiver_has_refused_it() {
         let now_ms = 1_800_000_000_000;
-        let found = |is_configured: Result<bool, &str>, queued_messages, notifying_nodes: &[&str]| {
+        let found = |is_configured: Result<bool, &str>, queued_messages, failure: &str| {
             let is_configured = is_configured.map_err(usage_error);
-            let notifying_nodes = notifying_nodes.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-            let condition = NotifierStatus {
-                is_configured,
-                queued_messages,
-                oldest_queued_at_ms: now_ms - 3_600_000,
-                notifying_nodes,
-            };
+            let failure = failure.to_owned();
+            let condition = NotifierStatus { is_configured, queued_messages, oldest_queued_at_ms: now_ms, failure };
             check_delivery(&condition, now_ms).map(|finding| (finding.verdict, finding.found))
         };
-        assert_eq!(found(Ok(false), 0, &[]), None);
-        assert_eq!(found(Ok(true), 0, &["n1"]).map(|(verdict, _)| verdict), Some(FindingLevel::Ok));
-        let other = "this host has no receiver, unlike n1, n2".to_owned();
-        assert_eq!(found(Ok(false), 0, &["n1", "n2"]), Some((FindingLevel::Warning, other)));
-        assert_eq!(found(Err("wrong"), 0, &[]), Some((FindingLevel::Problem, "wrong".to_owned())));
-        let (verdict, text) = found(Ok(true), 3, &["n1"]).expect("a finding");
+        assert_eq!(found(Ok(false), 0, ""), None);
+        assert_eq!(found(Ok(true), 1, "").map(|(verdict, _)| verdict), Some(FindingLevel::Ok));
+        assert_eq!(found(Err("wrong"), 0, ""), Some((FindingLevel::Problem, "wrong".to_owned())));
+        let (verdict, text) = found(Ok(true), 3, "400").expect("a finding");
         assert!(verdict == FindingLevel::Problem && text.starts_with("3 messages not accepted"), "{text}");
     }
 }

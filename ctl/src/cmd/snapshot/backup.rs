@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     backup::{
+        archive::{age::Recipients, daemon::KonsuldRunner},
         destination::{
             history::History,
             location::{BackupLocation, DEFAULT_DIRECTORY},
@@ -17,7 +18,8 @@ use crate::{
         save::{self, SaveOccasion, SaveOptions, SavedArchive},
         verify::{self, VerifyOptions},
     },
-    backup_conf::{BackupConf, CONF_PATH},
+    backup_conf::{BackupConf, SettingsUser},
+    cluster::host_settings::SettingsClient,
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
@@ -32,7 +34,7 @@ use std::{io::ErrorKind, path::Path};
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct BackupArgs {
-    /// Backup destination: a directory or `s3://bucket/prefix` [default: as in /etc/konsul/backup.conf, or /var/lib/konsul-backup]
+    /// Backup destination: a directory or `s3://bucket/prefix` [default: the setting backup.to, or /var/lib/konsul-backup]
     #[arg(long, value_name = "WHERE")]
     to: Option<BackupLocation>,
     #[command(flatten)]
@@ -77,6 +79,24 @@ pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result
     Ok(Exit::Done)
 }
 
+/// Saves and tests a backup with settings that have just been changed. Returns a sentence about the result.
+pub(crate) async fn save_first_backup(context: &Context) -> anyhow::Result<String> {
+    let by_servers = "The servers now save a backup there; `konsulctl snapshot status` shows it.".to_owned();
+    let Some(client) = SettingsClient::of(context) else { return Ok(by_servers) };
+    let Ok(response) = client.fetch().await else { return Ok(by_servers) };
+    BackupConf::adopt(response.settings, SettingsUser::Service);
+    let destination = BackupLocation::default_destination();
+    let save = SaveOptions::for_destination(destination.clone(), Recipients::default(), true, KonsuldRunner::default());
+    let saved = save::save_archive(&save, settings::check, context).await.map_err(|error| {
+        ExitError::with_code(
+            Exit::PartlyDone,
+            format!("the settings were changed, but the first backup has failed: {error:#}"),
+        )
+    })?;
+    let encrypted = if saved.require_done()?.encrypted { ", encrypted" } else { "" };
+    Ok(format!("A backup was saved{encrypted} and tested: {destination}"))
+}
+
 impl BackupArgs {
     fn destination(&self) -> BackupLocation {
         self.to.clone().unwrap_or_else(BackupLocation::default_destination)
@@ -98,7 +118,7 @@ impl BackupArgs {
     fn is_pruned_by_service(&self) -> bool {
         let destination = self.destination();
         destination.path() == Some(Path::new(DEFAULT_DIRECTORY))
-            || BackupLocation::from_conf(&BackupConf::read_file_only()) == Some(destination)
+            || BackupLocation::from_conf(&BackupConf::read_configured()) == Some(destination)
     }
 
     /// Returns the history of the cluster, if a backup can be made now.
@@ -110,7 +130,7 @@ impl BackupArgs {
         if !encrypted && self.to.is_none() && BackupConf::read().is_unreadable() {
             let user = precondition::current_user_name();
             return Err(precondition_error(format!(
-                "{user} may not read {CONF_PATH}, which sets the destination and the encryption; run this with sudo, or \
+                "{user} may not read the settings with the destination and the encryption; run this with sudo, or \
                  name a destination with --to"
             )));
         }

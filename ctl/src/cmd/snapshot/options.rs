@@ -12,13 +12,13 @@ use std::path::PathBuf;
 /// The recipients who can decrypt an archive.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct RecipientsArgs {
-    /// Encrypt for this recipient of `age` (age1…); may be repeated [default, except for a single FILE: as in /etc/konsul/backup.conf]
+    /// Encrypt for this recipient of `age` (age1…); may be repeated [default, except for a single FILE: the setting backup.recipient]
     #[arg(long = "recipient", value_name = "RECIPIENT")]
     recipients: Vec<String>,
     /// Encrypt for the recipients in this file; may be repeated
     #[arg(long = "recipients-file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Do not encrypt, although /etc/konsul/backup.conf names recipients
+    /// Do not encrypt, although the settings name recipients
     #[arg(long, conflicts_with_all = ["recipients", "files"])]
     no_encryption: bool,
 }

@@ -100,6 +100,10 @@ impl RestoreSafetyArgs {
 }
 
 impl RestoreArgs {
+    pub(super) fn is_on_empty_host(&self) -> bool {
+        self.empty_host
+    }
+
     /// Returns the options without which a suggested command would change more than this one, or something else.
     fn options_for_hints(&self) -> String {
         let mut options = String::new();

@@ -27,7 +27,7 @@ pub(crate) struct SaveArgs {
     /// Save it under a generated name, with cluster, epoch, index and time, at this destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE", hide = true)]
     to: Option<BackupLocation>,
-    /// For a timer on every node: save only if the answering node leads, or acts for a leader with other settings
+    /// For a timer on every node: save only if the answering node leads, or has a destination of its own
     #[arg(long, hide = true)]
     scheduled: bool,
     /// Save this node's local state, which may be stale but works without a leader
@@ -56,6 +56,10 @@ impl SaveArgs {
     /// Returns the options of `konsulctl cluster snapshot save`.
     pub(crate) fn to_file(file: PathBuf, konsuld: KonsuldArgs) -> Self {
         Self { file: Some(file), konsuld, ..Self::default() }
+    }
+
+    pub(super) fn has_destination(&self) -> bool {
+        self.to.is_some()
     }
 
     fn options(&self) -> SaveOptions {

@@ -1,4 +1,4 @@
-//! Validates `backup.conf` as a whole: its lines, and the command lines that the units make of its values.
+//! The command lines that the units make of the settings, and the validation of the settings as a whole.
 
 use super::SnapshotCommand;
 use crate::{
@@ -9,37 +9,80 @@ use crate::{
     notification,
     terminal::global_options::GlobalArgs,
 };
-use clap::{Args as _, Subcommand as _, error::ErrorKind};
+use clap::{Parser as _, error::ErrorKind};
+use konsul_api::archive::DEFAULT_DESTINATION;
 use std::path::Path;
 
-/// Each variable with options, and the command to which a unit appends them.
-const UNIT_COMMAND_BY_VARIABLE: [(&str, &str); 5] = [
-    (ENV_BACKUP_OPTIONS, "save --scheduled --report --to /"),
-    (ENV_BACKUP_KEEP, "prune --scheduled /"),
-    (ENV_ARCHIVE_KEEP, "follow --scheduled --to /"),
-    (ENV_ARCHIVE_OPTIONS, "follow --scheduled --to /"),
-    (ENV_VERIFY_OPTIONS, "verify --scheduled --report --newest /"),
-];
+/// A command of a backup unit.
+#[derive(PartialEq, Eq)]
+pub(super) struct UnitCommand {
+    /// The words before the destination.
+    words: &'static str,
+    /// The variables with the options that follow it.
+    variables: &'static [&'static str],
+}
+
+#[derive(clap::Parser)]
+#[command(no_binary_name = true)]
+struct UnitCommandLine {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: SnapshotCommand,
+}
+
+impl UnitCommand {
+    pub(super) const SAVE: Self = Self { words: "save --scheduled --report --to", variables: &[ENV_BACKUP_OPTIONS] };
+    pub(super) const PRUNE: Self = Self { words: "prune --scheduled", variables: &[ENV_BACKUP_KEEP] };
+    pub(super) const FOLLOW: Self =
+        Self { words: "follow --scheduled --to", variables: &[ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS] };
+    pub(super) const VERIFY: Self =
+        Self { words: "verify --scheduled --report --newest", variables: &[ENV_VERIFY_OPTIONS] };
+
+    /// Returns the command with the destination and the options of the settings, or the first mistake in them.
+    pub(super) fn parse(&self, conf: &BackupConf) -> Result<(GlobalArgs, SnapshotCommand), String> {
+        let to = conf.value(ENV_BACKUP_TO).unwrap_or(DEFAULT_DESTINATION);
+        let mut words = vec![to.to_owned()];
+        let mut parsed = self.parse_with(&words).map_err(|why| format!("{ENV_BACKUP_TO}: {why}"))?;
+        for name in self.variables {
+            words.extend(conf.options(name));
+            parsed = self.parse_with(&words).map_err(|why| format!("{name}: {why}"))?;
+        }
+        Ok((parsed.global, parsed.command))
+    }
+
+    fn parse_with(&self, rest: &[String]) -> Result<UnitCommandLine, String> {
+        UnitCommandLine::try_parse_from(self.words.split(' ').chain(rest.iter().map(String::as_str))).map_err(|error| {
+            let text = error.to_string();
+            let first_line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+            // A stray word is not quoted, because it may be a secret key, and the cluster shows this text.
+            let is_about_option = error.kind() == ErrorKind::ValueValidation || first_line.contains("'--");
+            if is_about_option { first_line } else { "it has a word that belongs to no option" }.to_owned()
+        })
+    }
+}
 
 /// Returns everything that is wrong, each in one sentence.
 pub(crate) fn find_mistakes(conf: &BackupConf) -> Vec<String> {
-    let mut found = conf.mistakes.clone();
+    let mut found = Vec::new();
     if let Some(destination) = conf.value(ENV_BACKUP_TO) {
         if !Path::new(destination).is_absolute() && !destination.starts_with("s3://") {
             found.push(format!("{ENV_BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
         }
         if contains_variable(destination) {
-            found.push(format!("{ENV_BACKUP_TO} contains a variable, which systemd does not replace"));
+            found.push(format!("{ENV_BACKUP_TO} contains a variable, which is not replaced"));
         }
+    }
+    if found.is_empty() {
+        let commands = [UnitCommand::SAVE, UnitCommand::PRUNE, UnitCommand::FOLLOW, UnitCommand::VERIFY];
+        found.extend(commands.iter().filter_map(|command| command.parse(conf).err()));
+        found.dedup();
     }
     if conf.value(ENV_BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
         found.push(format!("{ENV_BACKUP_OWN_COPY} is neither yes nor no"));
     }
-    for (name, command) in UNIT_COMMAND_BY_VARIABLE.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
-        found.extend(options_parse_error(command, conf.options(name)).map(|why| format!("{name}: {why}")));
-    }
     found.extend(notification::check_settings(conf).err().map(|error| error.to_string()));
-    found
+    conf.mistakes.iter().cloned().chain(found.iter().map(|mistake| conf.with_setting_names(mistake))).collect()
 }
 
 /// A `$` at the end of a name begins no variable.
@@ -47,23 +90,9 @@ fn contains_variable(path: &str) -> bool {
     path.split('$').skip(1).any(|rest| !rest.is_empty() && !rest.starts_with('/'))
 }
 
-/// Returns why the parser of the command line refuses these options, if it does.
-fn options_parse_error(command: &str, options: Vec<String>) -> Option<String> {
-    let parser = SnapshotCommand::augment_subcommands(GlobalArgs::augment_args(
-        clap::Command::new("snapshot").no_binary_name(true),
-    ));
-    let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
-    let text = error.to_string();
-    let first_line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-    // A stray word is not quoted, because it may be a secret key, and the cluster shows this text.
-    let is_about_option = error.kind() == ErrorKind::ValueValidation || first_line.contains("'--");
-    let reason = if is_about_option { first_line } else { "it has a word that belongs to no option" };
-    Some(reason.to_owned())
-}
-
-/// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.
+/// Returns the mistakes in the settings of this host, or `None` if it has no settings that this user may read.
 pub(super) fn check() -> Option<Vec<String>> {
-    let conf = BackupConf::read_file_only();
+    let conf = BackupConf::read_configured();
     (conf.file_access == FileAccess::Readable).then(|| find_mistakes(&conf))
 }
 
@@ -97,20 +126,5 @@ mod tests {
         let valid = "KONSUL_BACKUP_TO=s3://b/x\nKONSUL_BACKUP_OPTIONS=--timeout 5m --recipient 'ssh-ed25519 AAAA'\n\
                      KONSUL_ARCHIVE_KEEP=\nKONSUL_VERIFY_OPTIONS=--identity /key\nKONSUL_BACKUP_KEEP=--keep-last 3\n";
         assert_eq!(mistakes_in(valid), [""; 0]);
-    }
-
-    #[test]
-    fn the_commands_used_for_validation_match_those_in_the_systemd_units() {
-        let units = [
-            include_str!("../../../../systemd/konsul-backup.service"),
-            include_str!("../../../../systemd/konsul-archive.service"),
-            include_str!("../../../../systemd/konsul-verify.service"),
-        ];
-        let units = units.concat().replace("${KONSUL_BACKUP_TO}", "/");
-        for (name, command) in UNIT_COMMAND_BY_VARIABLE {
-            let is_it =
-                |line: &str| line.contains(&format!("snapshot {command} ")) && line.contains(&format!(" ${name}"));
-            assert!(units.lines().any(is_it), "{name}");
-        }
     }
 }

@@ -46,6 +46,10 @@ pub(crate) struct VerifyArgs {
 }
 
 impl VerifyArgs {
+    pub(super) fn needs_settings(&self) -> bool {
+        self.file.as_ref().is_none_or(|file| file.path().is_none())
+    }
+
     fn options(&self) -> VerifyOptions {
         VerifyOptions {
             file: self.file.clone(),

@@ -19,6 +19,10 @@ use crate::{
 use agents::AgentVersions;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
 use serde::Serialize;
+use std::time::Duration;
+
+/// Finalizing waits for the services of the servers, which read and try their settings.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// `konsulctl upgrade …`.
 #[derive(Debug, clap::Subcommand)]
@@ -29,7 +33,8 @@ pub(crate) enum UpgradeCommand {
     /// Raise the cluster version to the newest that all members support; older binaries cannot run afterwards
     #[command(
         after_help = "Refused while a member is too old, or does not answer. Until the upgrade is finalized, every \
-                      node can return to its previous version.\n\n\
+                      node can return to its previous version. After an upgrade from 1.1.0, it first imports the \
+                      settings in /etc/konsul/backup.conf, and refuses if the voters differ.\n\n\
                       Examples:\n  konsulctl upgrade finalize"
     )]
     Finalize {
@@ -68,7 +73,12 @@ pub(crate) async fn run(upgrade: UpgradeCommand, context: &Context) -> anyhow::R
                 let question = "Finalize the upgrade? No server can return to its previous version afterwards.";
                 crate::terminal::prompt::confirm_at_terminal(question, context.output)?;
             }
-            context.send_and_print(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await
+            context
+                .send_and_print(
+                    &ApiRequest::post("/v1/cluster/upgrade").extend_timeout(IMPORT_TIMEOUT),
+                    describe_finalize,
+                )
+                .await
         }
         UpgradeCommand::Run(args) => run::run(*args, context).await,
     }

@@ -196,6 +196,7 @@ fn companion_unit_texts(config: &Config, host: &HostProperties) -> Vec<(&'static
         ("konsul-dns.socket", listen_directives(dns, &["ListenDatagram", "ListenStream"])),
         ("konsul-archive.service", members_only.clone()),
         ("konsul-notify.service", members_only.clone()),
+        ("konsul-settings.service", members_only.clone()),
         ("konsul-backup.service", members_only.clone()),
         ("konsul-verify.service", members_only),
     ]
@@ -336,6 +337,7 @@ mod tests {
             "konsul-rpc.socket",
             "konsul-archive.service",
             "konsul-notify.service",
+            "konsul-settings.service",
             "konsul-backup.service",
             "konsul-verify.service",
         ] {

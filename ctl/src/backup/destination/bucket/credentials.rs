@@ -1,8 +1,10 @@
 //! The credentials file that all S3 programs read, used if the environment has no keys.
 
+use super::BucketAddress;
 use super::variables::{BucketEnvironment, SERVICE_CREDENTIALS_FILE};
 use crate::file::read_any_encoding;
 use anyhow::Context as _;
+use konsul_api::settings::{BACKUP_CREDENTIALS, BACKUP_REGION, SettingValues};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{collections::BTreeMap, env, io, path::PathBuf};
@@ -43,7 +45,9 @@ fn user_file_with_profile() -> Option<PathBuf> {
 /// Returns the file to take the keys from. The user's file with the named profile comes first. Otherwise the result is `None` if the
 /// variables contain the keys, or if there is no file.
 fn choose_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
-    if let Some(user_file) = user_file_with_profile() {
+    // The profile of a service comes from a file, which does not override stored keys.
+    let is_profile_of_user = env::var_os("CREDENTIALS_DIRECTORY").is_none();
+    if is_profile_of_user && let Some(user_file) = user_file_with_profile() {
         return Some(user_file);
     }
     if variables.get("AWS_ACCESS_KEY_ID").is_some() {
@@ -80,6 +84,30 @@ pub(super) fn add_access_keys(
         builder = builder.with_region(*region);
     }
     Ok(builder)
+}
+
+/// Returns the permanent keys of a profile as `KEY_ID:SECRET`.
+pub(crate) fn keys_in_file(text: &str, profile: &str) -> Option<String> {
+    let keys = parse_ini_section(text, profile);
+    if keys.contains_key("aws_session_token") {
+        return None;
+    }
+    Some(format!("{}:{}", keys.get("aws_access_key_id")?, keys.get("aws_secret_access_key")?))
+}
+
+/// Adds the keys and the region of the services' file to settings that lack them. Temporary keys stay in the file, where another program
+/// renews them.
+pub(crate) fn add_keys_of_service_file(address: &BucketAddress, values: &mut SettingValues) -> anyhow::Result<()> {
+    let variables = BucketEnvironment::for_bucket(&address.bucket);
+    let Some(path) = choose_credentials_file(&variables).filter(|path| path.exists()) else { return Ok(()) };
+    let text = read_any_encoding(&path).with_context(|| format!("read {}", path.display()))?;
+    let profile = variables.get("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+    let Some(keys) = keys_in_file(&text, &profile) else { return Ok(()) };
+    values.insert(BACKUP_CREDENTIALS.to_owned(), keys);
+    if let Some(region) = parse_ini_section(&text, &profile).get("region") {
+        values.entry(BACKUP_REGION.to_owned()).or_insert_with(|| (*region).to_owned());
+    }
+    Ok(())
 }
 
 /// Returns the names and values of one section. Like AWS's SDK for Go, it removes quotes and trailing comments, which AWS's command

@@ -23,30 +23,29 @@ const CHOOSING_VARIABLES: [&str; 6] = [
 ];
 
 /// Returns whether only the keys of the services are at hand.
-fn has_only_service_keys() -> bool {
+fn has_only_service_keys(configured: &BackupConf) -> bool {
     let has_user_file = env::var_os("HOME").is_some_and(|home| Path::new(&home).join(".aws/credentials").exists());
     !has_user_file
         && CHOOSING_VARIABLES.iter().all(|name| env::var_os(name).is_none())
-        && access(SERVICE_CREDENTIALS_FILE, Access::READ_OK).is_ok()
+        && (configured.value("AWS_ACCESS_KEY_ID").is_some()
+            || access(SERVICE_CREDENTIALS_FILE, Access::READ_OK).is_ok())
 }
 
-/// Returns whether `backup.conf` configures this bucket. Another bucket than the named one gets its endpoint only together with the keys of
+/// Returns whether the settings configure this bucket. Another bucket than the named one gets its endpoint only together with the keys of
 /// the services, which are of no use at another store.
 fn applies_to(file: &BackupConf, bucket: &str, has_only_service_keys: bool) -> bool {
     let named = file.value(ENV_BACKUP_TO).and_then(|to| to.strip_prefix("s3://")?.split('/').next());
     named == Some(bucket) || (has_only_service_keys && file.value("AWS_ENDPOINT_URL").is_some())
 }
 
-/// The environment, and `backup.conf` if it applies.
+/// The settings of the services if they apply to a bucket, and else only the environment.
 pub(super) struct BucketEnvironment(Option<BackupConf>);
 
 impl BucketEnvironment {
     pub(super) fn for_bucket(bucket: &str) -> Self {
-        if applies_to(&BackupConf::read_file_only(), bucket, has_only_service_keys()) {
-            Self(Some(BackupConf::read()))
-        } else {
-            Self(None)
-        }
+        let configured = BackupConf::read_configured();
+        let applies = applies_to(&configured, bucket, has_only_service_keys(&configured));
+        Self(applies.then(BackupConf::read))
     }
 
     /// Returns whether the services for backups use this bucket, or its store.
@@ -65,19 +64,23 @@ impl BucketEnvironment {
         self.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// Returns the proxy that is named for buckets alone, or else that of `backup.conf`.
+    /// Returns the web proxy. A `backup.conf` of 1.1.0 may name one for buckets alone, until it is imported.
     pub(super) fn web_proxy(&self) -> anyhow::Result<WebProxy> {
-        let Some(url) = self.get("AWS_PROXY_URL") else { return BackupConf::read_file_only().web_proxy() };
-        let no_proxy = ["AWS_PROXY_EXCLUDES", "NO_PROXY", "no_proxy"].into_iter().find_map(|name| self.get(name));
-        WebProxy::new(&url, &url, &no_proxy.unwrap_or_default())
+        let configured = BackupConf::read_configured();
+        let Some(url) = configured.value("AWS_PROXY_URL") else {
+            return BackupConf::read().web_proxy();
+        };
+        let no_proxy =
+            ["AWS_PROXY_EXCLUDES", "NO_PROXY", "no_proxy"].into_iter().find_map(|name| configured.value(name));
+        WebProxy::new(url, url, no_proxy.unwrap_or_default())
             .map_err(|error| precondition_error(format!("AWS_PROXY_URL is not valid: {error}")))
     }
 
     /// Returns a builder with all variables that the library reads.
     pub(super) fn builder(&self) -> AmazonS3Builder {
-        let variables = self.0.iter().flat_map(BackupConf::variables);
-        let settings = variables.filter_map(|(name, value)| Some((s3_config_key(name)?, value)));
-        settings.fold(AmazonS3Builder::from_env(), |builder, (key, value)| builder.with_config(key, value))
+        let Some(conf) = &self.0 else { return AmazonS3Builder::from_env() };
+        let settings = conf.variables().filter_map(|(name, value)| Some((s3_config_key(name)?, value)));
+        settings.fold(AmazonS3Builder::new(), |builder, (key, value)| builder.with_config(key, value))
     }
 }
 

@@ -7,12 +7,13 @@ use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
+use crate::http::routes::settings;
 use crate::raft::{self, MemberBinary, UpgradeError};
 use crate::restart::restart_lock::{self, RestartLockError};
 use konsul_api::cluster::RestartPermit;
 use konsul_api::time::rfc3339;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
-use konsul_state::version_features;
+use konsul_state::{VERSION_OF_SAFE_DEFAULTS, version_features};
 use std::collections::BTreeMap;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -70,6 +71,10 @@ fn member_to_api(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &
 
 /// Raises the cluster version. The audit records the attempt, unless it succeeds without changing the version.
 async fn finalize(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let state = raft::upgrade_state(&context.cluster.consensus).await?;
+    if state.cluster_version < VERSION_OF_SAFE_DEFAULTS && state.blockers().is_empty() {
+        Box::pin(settings::import::before_finalization(context, request)).await?;
+    }
     let mut attempt = AuditedOperation::begin(context, request, event::CLUSTER_UPGRADE, "cluster version".to_owned());
     let finalized = raft::finalize_upgrade(&context.cluster.consensus).await;
     match &finalized {

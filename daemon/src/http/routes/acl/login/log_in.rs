@@ -13,6 +13,7 @@ use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::named_object::NamedObject as _;
 use crate::http::routes::acl::token::{seal_secret, secret_response, to_api};
 use crate::http::routes::acl::{current_view_if_enabled, read_body};
+use crate::http::routes::settings::web_proxy;
 use crate::telemetry::chain;
 use konsul_api::acl::{Login, Policy, Token};
 use konsul_api::sync::lock;
@@ -95,7 +96,7 @@ async fn verified_claims(
 ) -> Result<Map<String, Value>, ApiError> {
     let claims = match claims_if_issued_by_tenant(context, method, method.keys_url(), token)? {
         Some(claims) => Ok(claims),
-        None => context.cluster.acl.issuer_keys().verified_claims(method, token).await,
+        None => context.cluster.acl.issuer_keys().verified_claims(method, token, &web_proxy(context)?).await,
     };
     let claims = claims.map_err(|error| match error {
         LoginError::TokenRejected(_) => denied_error(&error.to_string()),

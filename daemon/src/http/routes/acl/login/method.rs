@@ -12,6 +12,7 @@ use crate::http::routes::acl::{
     WriteKind, check_name, current_view_if_enabled, delete_object, not_found_error, propose_change, read_body,
     read_response, view_after_blocking,
 };
+use crate::http::routes::settings::web_proxy;
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
 use konsul_state::{AclAuthMethod, AclWrite, Row, TokenLocality, View};
@@ -187,7 +188,9 @@ async fn store_method(
         Some(url) => context.cluster.issuer.tenant_store().tenant_keys_at_url(url)?.is_some(),
         None => false,
     };
-    if !has_keys_of_tenant && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method).await {
+    if !has_keys_of_tenant
+        && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method, &web_proxy(context)?).await
+    {
         // Nomad's command looks for this text.
         return Err(invalid_method_error(format!("error checking {}: {}", method.source(), chain(&error))));
     }
