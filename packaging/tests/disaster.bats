@@ -17,11 +17,8 @@ setup_file() {
   for n in $HOSTS; do install_on "$n"; done
   on 1 sed --in-place '/^\[http\]/a datacenter = "fra1"' /etc/konsul/konsul.toml
   on 1 systemctl restart konsul
-  for n in 1 2 3; do
-    configure_backups "$n"
-    on "$n" systemctl restart konsul-archive
-  done
   form_cluster
+  configure_backups 1
   on 1 konsulctl kv put app/secret hidden
   on 1 konsulctl kv forget app/secret --always
   on 1 konsulctl autopilot set --max-trailing-logs 500
@@ -49,8 +46,7 @@ install_on() {
 }
 
 configure_backups() {
-  use_bucket "$1"
-  echo "KONSUL_BACKUP_OPTIONS=--recipient $(age-keygen -y "$HOSTS_DIR/konsul-backup.key")" >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
+  store_bucket "$1" "backup.recipient=$(age-keygen -y "$HOSTS_DIR/konsul-backup.key")"
 }
 
 serve_web() {
@@ -110,10 +106,6 @@ has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]
     host_replace "$n"
     install_on "$n"
     typed "$n" "systemctl start"
-    typed $other "tar -c"
-    copy settings.tar $other "$n"
-    typed "$n" "tar -x"
-    typed "$n" "systemctl restart konsul konsul-archive konsul-notify"
     typed $other generate-token
     copy token.txt $other "$n"
     typed_until "$n" "cluster join"
@@ -159,7 +151,7 @@ has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]
   done
   serve_web
   form_cluster
-  for n in 1 2 3; do configure_backups "$n"; done
+  configure_backups 1
   on 1 install --owner=alice --mode=0600 /dev/stdin /home/alice/konsul-backup.key <"$HOSTS_DIR/konsul-backup.key"
 
   page_begin all-hosts-lost console
@@ -175,7 +167,6 @@ has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]
   typed 1 generate-token
   copy token.txt 1 4
   typed 4 "cluster join"
-  typed "1 2 3" "systemctl restart"
   wait_until "the service has its name" 30 has_name
   typed 1 "snapshot backup"
   page_end

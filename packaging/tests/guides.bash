@@ -24,11 +24,13 @@ guide_end() {
   done
 }
 
+to_clipboard() { cat >"$HOSTS_DIR/join.token"; }
+
 # type_step STEP HOST: types one command. The sed script in $EXAMPLES replaces its example values.
 type_step() {
   local command status=0
   command=$(sed "${EXAMPLES:-}" "$1/command")
-  # The reader pastes the last join token that was printed.
+  # The reader pastes what was copied last, such as a join token that was printed.
   touch "$HOSTS_DIR/join.token"
   as_alice "$2" "set -eo pipefail; $command" <"$HOSTS_DIR/join.token" >"$1/output" 2>&1 || status=$?
   if [[ $command == *generate-token* ]]; then sed --quiet '/^konsul-[a-z]*-v1\./p' "$1/output" >"$HOSTS_DIR/join.token"; fi

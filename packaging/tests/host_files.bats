@@ -104,7 +104,10 @@ bucket_has_index() {
 
 @test "the archived log continues with renewed keys, without a command" {
   bucket_begin
-  use_bucket 1
+  # Temporary keys stay in their file.
+  use_bucket_keys 1
+  on 1 systemctl restart konsul-settings
+  on 1 konsulctl settings set backup.to=s3://backups/konsul backup.recipient=none "backup.endpoint=$(jq --raw-output .endpoint "$HOSTS_DIR/s3.told")"
   on 1 systemctl restart konsul-archive
   archives_a_write
   echo "renew $HOSTS_DIR/renewed" >"$HOSTS_DIR/s3"

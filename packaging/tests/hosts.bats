@@ -18,7 +18,8 @@ setup_file() {
 }
 
 teardown_file() {
-  [[ ! -e $HOSTS_DIR/s3.pid ]] || kill "$(<"$HOSTS_DIR/s3.pid")"
+  local server
+  for server in s3 chat; do [[ ! -e $HOSTS_DIR/$server.pid ]] || kill "$(<"$HOSTS_DIR/$server.pid")"; done
   hosts_down
 }
 
@@ -129,7 +130,10 @@ install_deb() {
     [[ $(on "$n" systemctl is-enabled konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket | sort -u) == enabled ]]
   done
   type_section "Form the cluster"
-  type_section "Run it with systemctl"
+  wait_until "the cluster is healthy" 60 is_well
+  wait_until "host 3 may restart" 60 as_alice 3 "sudo konsulctl cluster can-restart"
+  as_alice 3 "sudo systemctl stop konsul.service 'konsul-*.socket' && sudo systemctl start konsul"
+  wait_until "host 3 is back" 60 has_status 3 "0 entries behind"
   wait_until "the cluster is healthy" 60 is_well
   on 2 konsulctl kv put color blue
   [[ $(on 3 konsulctl kv get color) == blue ]]
@@ -551,20 +555,24 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
 }
 
 # bats test_tags=gate
-@test "Install for production: an application's token, an agent, and encrypted backups in a bucket" {
-  local recipient
+@test "Install for production: encrypted backups in a bucket, notifications and an agent, in ten commands and without an edited file" {
+  local n recipient
   host_make 4
   HOSTS=4 hosts_user /dev/null
   download 4 "$(echo "$PACKAGES"/konsul_*.deb)"
   bucket_begin
-  type_section "Give an application its token"
+  chat_begin
   type_section "Store backups off-host" age-keygen
   recipient=$(age-keygen -y "$(home 4)/konsul-backup.key")
-  EXAMPLES=$(jq --raw-output '"s|YOUR_KEY_ID|\(.access_key_id)|; s|YOUR_SECRET|\(.secret_access_key)|; s|https://s3.example.net|\(.endpoint)|"' \
-    "$HOSTS_DIR/s3.told")
-  EXAMPLES+="; s/age1…/$recipient/"
+  EXAMPLES="s|https://s3.example.net|$(jq --raw-output .endpoint "$HOSTS_DIR/s3.told")|; s/age1…/$recipient/"
+  bucket_keys | to_clipboard
   type_section "Store backups off-host"
-  type_section "Add agents"
+  chat_url | to_clipboard
+  type_section "Get notified"
+  for n in 1 2 3; do grep "a test message of Konsul on n$n" "$HOSTS_DIR/chat"; done
+  type_section "Add applications"
+  guide_end
+  [[ $(grep --count --extended-regexp '^(n[123]|servers)\$ ' "$REPO/daemon/docs/production.md") -le 11 ]]
   # The commands of the last section.
   copy konsul-backup.key 4 1
   as_alice 1 "sudo /usr/share/konsul/scripts/restore s3://backups/konsul --identity konsul-backup.key --dry-run"
@@ -628,16 +636,27 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
 
 lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
 
+has_heard_three() { on 4 promtool query instant http://localhost:9090 cluster:konsul_members_heard:count | grep ' => 3 @'; }
+
 # bats test_tags=gate
-@test "Install for production: when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
+@test "when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
+  local n commands
   # An earlier test has opened this port.
   on 1 sed --in-place '/^\[https\]$/,+1d' /etc/konsul/konsul.toml
   install_prometheus 4
   webhooks_begin 4 "$BATS_TEST_TMPDIR/alerts"
-  type_section "Set up alerts" "ca export"
-  copy konsul-ca.pem 1 4
-  type_section "Set up alerts" amtool
-  wait_until "the pager has the alert" 30 grep '^/pager .*"status":"firing".*KonsulNoLeader.*/ui/runbooks/no-leader.md' "$BATS_TEST_TMPDIR/alerts"
-  type_section "Set up alerts"
-  guide_end
+  for n in 1 2 3; do
+    on "$n" tee --append /etc/konsul/konsul.toml <<<$'[https]\nlisten = ["0.0.0.0:8501"]'
+    on "$n" systemctl restart konsul
+    wait_until "the cluster is healthy" 60 is_well
+  done
+  on 4 install --mode=640 --group=prometheus /usr/share/konsul/grafana/alertmanager.example.yml /etc/prometheus/alertmanager.yml
+  on 4 systemctl restart prometheus-alertmanager
+  commands=$(awk '/^## / { is_in = $0 == "## Set up Prometheus" } is_in && sub(/^\$ /, "") && ++count <= 3' "$REPO/grafana/README.md")
+  as_alice 4 "set -eo pipefail; $commands"
+  wait_until "Prometheus has scraped three servers" 120 has_heard_three
+  for n in 2 3; do on "$n" systemctl stop konsul.service 'konsul-*.socket'; done
+  wait_until "the pager has the alert" 180 grep '^/pager .*"status":"firing".*KonsulNoLeader.*/ui/runbooks/no-leader.md' "$BATS_TEST_TMPDIR/alerts"
+  for n in 2 3; do on "$n" systemctl start konsul; done
+  wait_until "the cluster is healthy" 60 is_well
 }

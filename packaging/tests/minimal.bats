@@ -41,15 +41,15 @@ doctor_is_content() {
 @test "the doctor has no warning on a cluster that is secured and monitored by the manual" {
   local n recipient listen
   recipient=$(age-keygen 2>/dev/null | age-keygen -y)
-  listen=$(grep --only-matching 'listen = [^ ]*' "$REPO/daemon/docs/production.md" | cut --delimiter=\\ --fields=1)
+  listen='listen = ["0.0.0.0:8501"]'
   documented 1 "sudo konsulctl ca export >konsul-ca.pem"
   for n in 1 2 3; do
     install "$(command -v age)" "$HOSTS_DIR/$n/root/usr/bin/"
-    on "$n" tee --append /etc/konsul/backup.conf <<<"KONSUL_BACKUP_OPTIONS=--recipient $recipient"
     on "$n" tee --append /etc/konsul/konsul.toml <<<$'[https]\n'"$listen"
     on "$n" systemctl restart konsul
     wait_until "the cluster is healthy" 60 is_well
   done
+  on 1 konsulctl settings set "backup.recipient=$recipient"
   for n in 1 2 3; do
     documented "$n" "sudo konsulctl snapshot backup"
     ip netns exec "$SWITCH" curl --silent --show-error --noproxy '*' --cacert "$HOSTS_DIR/1/root/home/alice/konsul-ca.pem" \

@@ -123,9 +123,38 @@ bucket_begin() {
   wait_until "S3 is served" 60 test -s "$HOSTS_DIR/s3.told"
 }
 
-use_bucket() {
+bucket_keys() { head --lines=1 "$HOSTS_DIR/s3.told" | jq --raw-output '"\(.access_key_id):\(.secret_access_key)"'; }
+
+# store_bucket HOST SETTING...: makes that bucket the backup destination of the cluster.
+store_bucket() {
+  bucket_keys | on "$1" konsulctl settings set backup.to=s3://backups/konsul backup.credentials=- \
+    "backup.endpoint=$(head --lines=1 "$HOSTS_DIR/s3.told" | jq --raw-output .endpoint)" "${@:2}"
+}
+
+# Starts a webhook that all hosts reach. It appends each message to $HOSTS_DIR/chat, or answers 400 while $HOSTS_DIR/chat.dead exists.
+chat_begin() {
+  ip netns exec "$SWITCH" python3 -u - "$(address 254)" "$HOSTS_DIR/chat.dead" >"$HOSTS_DIR/chat" 2>/dev/null 3>&- <<'END' &
+import http.server, os, socketserver, sys
+class Receiver(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        is_dead = os.path.exists(sys.argv[2])
+        if not is_dead:
+            print(body + "\n", end="")
+        self.send_response(400 if is_dead else 204)
+        self.end_headers()
+server = socketserver.ThreadingTCPServer((sys.argv[1], 9098), Receiver)
+print("listening")
+server.serve_forever()
+END
+  echo $! >"$HOSTS_DIR/chat.pid"
+  wait_until "the webhook listens" 20 test -s "$HOSTS_DIR/chat"
+}
+
+chat_url() { echo "http://$(address 254):9098/hooks/xyzzy-secret"; }
+
+# Gives host $1 the keys of that bucket as a file.
+use_bucket_keys() {
   jq --raw-output '"[default]\naws_access_key_id = \(.access_key_id)\naws_secret_access_key = \(.secret_access_key)"' "$HOSTS_DIR/s3.told" |
     on "$1" install -D --mode=0600 /dev/stdin /etc/credstore/aws-credentials
-  jq --raw-output '"KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_REGION=us-east-1\nAWS_ENDPOINT_URL=\(.endpoint)"' "$HOSTS_DIR/s3.told" \
-    >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
 }

@@ -19,6 +19,7 @@ setup_file() {
   on 1 konsulctl cluster init
   for n in 2 3; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
   wait_until "the servers are healthy" 60 is_well
+  on 1 konsulctl settings set notify.to=- notify.format=text notify.after=30s <<<"http://$(address 254):9000/"
   TOKEN=$(management_token 1)
   export TOKEN
   on_each "${HOSTS#1 2 3 }" join_as_agent
@@ -39,8 +40,6 @@ tell_night() {
 install_konsul() {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
   printf '[dns]\nlisten = ["0.0.0.0:8600"]\n' | cat "$REPO/packaging/konsul.toml" - | put_file "$1" /etc/konsul/konsul.toml
-  printf '%s\n' "KONSUL_NOTIFY_TO=http://$(address 254):9000/" KONSUL_NOTIFY_FORMAT=text KONSUL_NOTIFY_AFTER=30s |
-    put_file "$1" /etc/konsul/backup.conf 0600
   put_file "$1" /usr/local/bin/night.py 0755 <"$BATS_TEST_DIRNAME/night.py"
   # The window is always open, and the timers of all hosts fire in the same second.
   printf '[Timer]\nOnCalendar=\nOnCalendar=*:*:0/10\n' | put_file "$1" /etc/systemd/system/konsul-reboot.timer.d/window.conf
@@ -114,7 +113,7 @@ nothing_has_failed() { ! events client lock web | grep FAILED && events lock | a
 require_reboot() { on "$1" touch /run/reboot-required; }
 needs_reboot() { on "$1" test -e /run/reboot-required; }
 headline_is() { on 2 konsulctl status | grep "^Status.*$1"; }
-messages() { grep --count ' message ' "$HOSTS_DIR/receiver" || true; }
+messages() { grep ' message ' "$HOSTS_DIR/receiver" | grep --count --invert-match 'a test message' || true; }
 has_messages() { [[ $(messages) -ge $1 ]]; }
 
 # Asks from outside of the host: the last step of a shutdown would wait for minutes for a process that has entered it.

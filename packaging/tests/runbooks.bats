@@ -23,9 +23,9 @@ setup_file() {
   done
   on 1 sed --in-place "s/^listen = .*/listen = [\"127.0.0.1:8500\", \"$(address 1):8500\"]/" /etc/konsul/konsul.toml
   on 1 sh -c "systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul"
-  for n in 1 2 3 4; do use_bucket "$n"; done
   # The first page closes the cluster.
   form_cluster --open
+  store_bucket 1 backup.recipient=none
   on 1 konsulctl cluster generate-token --role learner | on 4 konsulctl cluster join -
   on 5 install --mode=0644 /dev/stdin /etc/konsul/services.d/web.hcl <<<$'service {\n  name = "web"\n  port = 80\n}'
   on 5 systemctl reload konsul
@@ -124,14 +124,9 @@ has_archived() {
   typed 6 age-keygen
   copy konsul-backup.key 6 1
   recipient=$(sed --quiet 's/^Public key: //p' "$TYPED")
-  for n in 1 2 3 4; do
-    # shellcheck disable=SC2016 # the marks of a block
-    sed --quiet '/^```ini$/,/^```$/{/^```/!p}' "$PAGE" | sed "s/age1…/$recipient/; s|https://.*|http://$(address 254):8080/|" \
-      >>"$HOSTS_DIR/$n/root/etc/konsul/backup.conf"
-  done
-  typed "1 2 3 4" "snapshot backup"
-  grep 'Saved as .*\.age, verified' "$TYPED"
-  [[ $(grep --count . "$HOSTS_DIR/messages") -ge 4 ]]
+  as_alice 1 "$(sed --quiet "s/age1…/$recipient/; s/^\$ \(sudo konsulctl settings set\)/\1/p" "$PAGE")" <<<"http://$(address 254):8080/" 2>&1 |
+    grep 'saved, encrypted and tested'
+  [[ $(grep --count . "$HOSTS_DIR/messages") -ge 3 ]]
   typed 1 "acl status"
   typed 1 "acl enable --watch"
   page_end

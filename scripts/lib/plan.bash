@@ -23,7 +23,7 @@ declare -A STEPS_OF=(
   [tls]="hosts:tls"
   [typed]="hosts:runbooks"
   [opentofu]="hosts:opentofu"
-  [deploy]="hosts:ansible hosts:image hosts:previous_package hosts:previous_pairs hosts:previous_sites"
+  [deploy]="hosts:ansible hosts:image hosts:previous_package hosts:previous_pairs hosts:previous_sites hosts:settings"
   [disaster]="recoveries hosts:disaster"
   [migrate]="hosts:migrate"
   [moves]="hosts:migrate hosts:migrate_end hosts:migrate_health hosts:migrate_one_server ${setups[*]%.bash} hosts:migrate_upgrade"
@@ -48,7 +48,7 @@ ALL=(
   "plain previous + package"
   openraft
   faults
-  "systemd discovery demo scripts ui + alerts monitoring runbooks outside"
+  "systemd discovery demo scripts ui ui-variations + alerts monitoring runbooks outside"
   "clients apps"
   "agents goclient upgrade quiet"
   "counting counts tuned linted"

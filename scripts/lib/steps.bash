@@ -167,6 +167,7 @@ step_types() {
     $tests/node_modules/.bin/tsc --project packaging/release
 }
 step_ui() { npm_install daemon/tests/ui && in_own_network node --test --test-reporter=tap daemon/tests/ui/page.test.mjs; }
+step_ui-variations() { npm_install daemon/tests/ui && in_own_network node --test --test-reporter=tap daemon/tests/ui/variations.test.mjs; }
 step_dashboards() {
   grafana/build --check &&
     promtool check rules --lint=all --lint-fatal grafana/alerts/*.yml &&
@@ -305,7 +306,8 @@ step_hosts() {
     tls) step_previous || return ;;
     datacenters) need_go ;;
     opentofu) need_micromamba OpenTofu ;;
-    previous_package | previous_pairs | previous_sites | migrate_upgrade)
+    settings) need_micromamba SeaweedFS ;;&
+    settings | previous_package | previous_pairs | previous_sites | migrate_upgrade)
       [[ -n ${PREVIOUS_PACKAGES:-} ]] || skip "PREVIOUS_PACKAGES does not name a directory with the package of the last release"
       ;;
   esac

@@ -1,4 +1,5 @@
-//! The jobs for backups with the settings of `backup.conf`, run by hand and as their units run them.
+//! The jobs for backups, run by hand and as their units run them. Each host has its settings in the environment of its commands, so that
+//! it can have a directory of its own. `settings` tests those that the cluster stores.
 
 mod damages;
 mod destinations;
@@ -44,9 +45,9 @@ impl<'n> Host<'n> {
     }
 
     fn write_settings(&self, text: &str) {
-        // A running service must never read half of the file.
-        fs::write(self.dir.join("backup.conf.new"), text).unwrap();
-        fs::rename(self.dir.join("backup.conf.new"), self.dir.join("backup.conf")).unwrap();
+        fs::write(self.dir.join("environment"), text).unwrap();
+        // This makes it a host with the package.
+        fs::OpenOptions::new().append(true).create(true).open(self.dir.join("backup.conf")).unwrap();
     }
 
     fn destination(&self) -> PathBuf {
@@ -77,6 +78,10 @@ impl<'n> Host<'n> {
         let word = |word: &str| if word == "TO" { self.destination() } else { word.into() };
         command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(self.node)).args(line.split(' ').map(word));
         command.env("CREDENTIALS_DIRECTORY", &self.dir).env("RUNTIME_DIRECTORY", &self.dir);
+        let variables = fs::read_to_string(self.dir.join("environment")).unwrap();
+        for (name, value) in variables.lines().filter_map(|line| line.split_once('=')) {
+            command.env(name.trim(), value.trim().trim_matches(['\'', '"']));
+        }
         command.env("KONSUL_STORAGE_DATA_DIR", &self.node.data_dir);
         command.env("XDG_STATE_HOME", &self.dir).current_dir(&self.dir).stdin(Stdio::null());
         command
@@ -111,7 +116,7 @@ fn files_below(dir: &Path) -> Vec<String> {
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path.display().to_string()] }).collect()
 }
 
-/// Returns the lines of `backup.conf` for the simulated S3 that has printed this at its start.
+/// Returns the variables for the simulated S3 that has printed this at its start.
 fn bucket_settings(started: &Value) -> String {
     format!(
         "AWS_REGION=us-east-1\nAWS_ENDPOINT_URL={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}\n",
@@ -149,9 +154,7 @@ fn a_manual_backup_has_no_side_effects_stays_encrypted_and_can_be_restored() {
     let host = Host::new(&cluster, node, "");
     host.run_ok("snapshot follow --scheduled --once --to TO");
     host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipient {}", new_key(&host.dir.join("key"))));
-    assert!(String::from_utf8_lossy(&host.run("doctor").stdout).contains("the log still goes to"));
     host.run_ok(SAVE);
-    wait_problems(node, &[&format!("backup-outdated/{}", node.name)]);
     host.run_ok("snapshot follow --scheduled --once --to TO");
     host.run_ok("snapshot report saved --service-result timeout");
 
@@ -183,16 +186,16 @@ fn a_manual_backup_has_no_side_effects_stays_encrypted_and_can_be_restored() {
     host.run_ok("snapshot restore mine --yes");
     assert_eq!(konsulctl::run_ok(node, "kv get color"), "blue");
 
-    // Not even root can read a directory as a file.
+    // A user without the admin socket cannot know the settings. Not even root can read a directory as a file.
+    host.write_settings("");
     fs::remove_file(host.dir.join("backup.conf")).unwrap();
     fs::create_dir(host.dir.join("backup.conf")).unwrap();
-    let is_refused =
-        |line: &str| String::from_utf8_lossy(&host.run(line).stderr).contains("which sets the destination");
-    assert!(
-        is_refused("snapshot backup --dry-run") && !is_refused("snapshot backup --dry-run --to /var/lib/konsul-backup")
-    );
-    let output = host.run("snapshot backup --to TO");
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("not encrypted"), "{output:?}");
+    let as_user = |line: &str| {
+        let output = host.run(&format!("--server http://{} {line}", node.http));
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(as_user("snapshot backup --dry-run").contains("may not read the settings"));
+    assert!(as_user("snapshot backup --to TO").contains("not encrypted"));
 }
 
 #[test]
@@ -273,7 +276,8 @@ fn a_failed_backup_job_and_an_ignored_config_line_are_problems_until_corrected()
     let node = &cluster.nodes[0];
     let [saved, settings, verified] =
         ["saved", "settings", "verified"].map(|job| format!("backup-{job}/{}", node.name));
-    let host = Host::new(&cluster, node, "export KONSUL_BACKUP_OPTIONS=--recipient age1x");
+    let host = Host::new(&cluster, node, "");
+    fs::write(host.dir.join("backup.conf"), "\nexport TMPDIR=/var/tmp").unwrap();
     host.break_destination();
     for (line, is_failure) in
         [("snapshot backup --to absent", false), ("snapshot backup --dry-run", false), ("snapshot backup", true)]
@@ -288,10 +292,10 @@ fn a_failed_backup_job_and_an_ignored_config_line_are_problems_until_corrected()
     let found = wait_problems(node, &[&saved, &settings]);
     assert_eq!(found.headline, format!("The backup on {} has failed, and 1 more problem", node.name));
     assert!(found.problems[0].explanation.cause.contains("backups"), "{found:?}");
-    assert!(found.problems[1].explanation.cause.starts_with("line 2 has no effect"), "{found:?}");
+    assert!(found.problems[1].explanation.cause.contains("backup.conf: line 2 has no effect"), "{found:?}");
 
     host.repair_destination();
-    host.configure("");
+    fs::write(host.dir.join("backup.conf"), "").unwrap();
     host.run_ok(SAVE);
     host.run_ok("snapshot report verified --service-result success");
     wait_problems(node, &[]);

@@ -2,14 +2,15 @@
 
 use crate::support::cluster::Formation;
 use crate::support::datacenters::{Datacenter, hosts};
-use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, agents, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
 
 const PAGE: &str = include_str!("../../docs/api.md");
 
-/// Routes that need a node without a cluster, or access control that is off.
-const SKIPPED_ROUTES: [&str; 3] = ["POST /v1/cluster/init", "POST /v1/cluster/join", "PUT /v1/acl/bootstrap"];
+/// Routes that need a node without a cluster, access control that is off, or the services of the package.
+const SKIPPED_ROUTES: [&str; 4] =
+    ["POST /v1/cluster/settings/import", "POST /v1/cluster/init", "POST /v1/cluster/join", "PUT /v1/acl/bootstrap"];
 
 /// Runs the commands of the page.
 struct Shell<'c> {
@@ -102,7 +103,7 @@ fn difference(schema: &Value, value: &Value, json_path: &str) -> Option<String> 
 #[test]
 fn every_api_example_works_and_its_response_has_the_documented_fields() {
     let formation = Formation::Custom("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 3, formation, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 3, spare: 1, formation, ..Options::default() });
     for node in &cluster.nodes {
         node.start();
         node.wait_joinable();
@@ -113,7 +114,12 @@ fn every_api_example_works_and_its_response_has_the_documented_fields() {
     let other_hosts = hosts(Options { nodes: 1, ..Options::default() });
     let other = Datacenter::form("dc2", &other_hosts.nodes, None);
     other.run(&format!("cluster link {}", konsulctl::run_ok(node, "cluster generate-token --role datacenter")));
-    let substitutions = vec![("konsul-link-v1.kcolvawd.…".to_owned(), other.link_token())];
+    let agent = &cluster.spare[0];
+    agents::join(agent, &agents::token_of(node));
+    let substitutions = vec![
+        ("konsul-link-v1.kcolvawd.…".to_owned(), other.link_token()),
+        (r#""agent4""#.to_owned(), format!("{:?}", agent.name)),
+    ];
     let root = konsulctl::enable_acl(node, "");
     let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, substitutions };
     let document: Value = serde_json::from_str(&shell.run("curl localhost:8500/v1/openapi.json").unwrap()).unwrap();

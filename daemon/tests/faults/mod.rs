@@ -37,6 +37,7 @@ mod first_release;
 #[path = "../identity/forged.rs"]
 mod forged;
 mod forming;
+mod grants;
 mod host_checks;
 mod host_files;
 mod host_names;
@@ -78,6 +79,7 @@ mod second_cluster;
 mod second_site;
 mod secrets;
 mod segments;
+mod settings;
 mod snapshot;
 mod token_expiry;
 mod token_join;

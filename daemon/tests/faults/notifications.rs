@@ -11,33 +11,37 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Part of the address, which no log and no command line may contain.
-const SECRET: &str = "xyzzy-secret";
+pub(super) const SECRET: &str = "xyzzy-secret";
 /// How long a problem must last. A restart takes less.
 const NOTIFY_DELAY: &str = "8s";
 
 /// A receiver of messages.
-struct Webhook {
+pub(super) struct Webhook {
     address: SocketAddr,
-    received: Arc<Mutex<Vec<Value>>>,
-    is_up: Arc<AtomicBool>,
+    pub(super) received: Arc<Mutex<Vec<Value>>>,
+    pub(super) is_up: Arc<AtomicBool>,
+    /// The status of its responses while it is not up.
+    pub(super) failure_status: Arc<AtomicU16>,
     refused: Arc<AtomicUsize>,
 }
 
 impl Webhook {
-    fn start() -> Webhook {
+    pub(super) fn start() -> Webhook {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let webhook = Webhook {
             address: listener.local_addr().unwrap(),
             received: Arc::default(),
             is_up: Arc::new(AtomicBool::new(true)),
+            failure_status: Arc::new(AtomicU16::new(503)),
             refused: Arc::default(),
         };
         let (received, is_up) = (Arc::clone(&webhook.received), Arc::clone(&webhook.is_up));
         let refused = Arc::clone(&webhook.refused);
+        let failure_status = Arc::clone(&webhook.failure_status);
         // The thread ends with the process of the tests.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -45,23 +49,25 @@ impl Webhook {
                 let (path, body) = request(&stream);
                 let status = if is_up.load(Ordering::Relaxed) {
                     received.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
-                    "200 OK"
+                    200
                 } else {
                     refused.fetch_add(1, Ordering::Relaxed);
-                    "503 Service Unavailable"
+                    failure_status.load(Ordering::Relaxed)
                 };
-                write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{path}", path.len()).unwrap();
+                write!(stream, "HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{path}", path.len()).unwrap();
             }
         });
         webhook
     }
 
+    pub(super) fn url(&self) -> String {
+        format!("http://{}/hook/{SECRET}", self.address)
+    }
+
     fn command(&self, node: &Node) -> Command {
         let mut command = Command::new(ctl::konsulctl());
         command.args(["--server", &konsulctl::admin_socket(node), "notify"]).stdin(Stdio::null());
-        command
-            .env("KONSUL_NOTIFY_TO", format!("http://{}/hook/{SECRET}", self.address))
-            .env("KONSUL_NOTIFY_AFTER", NOTIFY_DELAY);
+        command.env("KONSUL_NOTIFY_TO", self.url()).env("KONSUL_NOTIFY_AFTER", NOTIFY_DELAY);
         command
     }
 

@@ -100,7 +100,7 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const APPLICATION_ROUTES: [&str; 17] = [
+const APPLICATION_ROUTES: [&str; 18] = [
     "/.well-known/",
     "/v1/acl/bootstrap",
     "/v1/acl/list",
@@ -116,6 +116,8 @@ const APPLICATION_ROUTES: [&str; 17] = [
     "/v1/internal/migration/",
     // tests/cluster/reboot.rs and packaging/tests/reboots.bats cover these.
     "/v1/internal/reboot/",
+    // tests/faults/settings.rs covers these, with the services that use them.
+    "/v1/internal/settings/",
     "/v1/prometheus/",
     "/v1/query",
     "/v1/session/",
@@ -138,6 +140,16 @@ fn the_coverage_table_of_konsulctl_matches_the_route_table() {
     let routes: BTreeSet<_> = ROUTES.iter().filter(|route| !needs_no_command(route)).map(named).collect();
     let covered: BTreeSet<_> = COVERAGE.iter().map(|(method, path, _)| (*method, *path)).collect();
     assert_eq!(covered, routes);
+}
+
+/// These need no trial, so no service has to run.
+fn settings(ctl: &Ctl, node: SocketAddr) {
+    assert_eq!(ctl.run_ok(node, "settings set proxy.except=localhost"), "changed: proxy.except\n");
+    assert_eq!(ctl.run_ok(node, "settings set proxy.except=localhost"), "unchanged\n");
+    assert_eq!(ctl.run_ok(node, "settings show"), "proxy.except  localhost\n");
+    assert_eq!(ctl.json(node, "settings unset proxy.except")["changed"][0], "proxy.except");
+    assert!(ctl.run_failing(node, "settings set backup.to=/mnt/backups").contains("would reveal every key"));
+    assert!(ctl.run_failing(node, "settings import").contains("no backup service"));
 }
 
 fn keys(ctl: &Ctl, node: SocketAddr) {
@@ -545,6 +557,7 @@ fn every_command_works_on_a_follower() {
     membership(&ctl, &cluster);
     access::acl_commands(&ctl, follower.http, &format!("--server unix://{}/admin.sock", follower.data_dir.display()));
     identities(&ctl, follower.http);
+    settings(&ctl, follower.http);
     let requested = ctl.commands.borrow();
     // The tests of the cluster try `notify` with receivers, and links with another datacenter.
     for (method, path, command) in COVERAGE.iter().filter(|(_, _, it)| *it != "notify" && !it.contains("link")) {

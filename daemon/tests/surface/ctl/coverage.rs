@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 112] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -16,6 +16,9 @@ pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
     ("PUT", "/v1/cluster/archive", "snapshot restore"),
     ("PUT", "/v1/cluster/archive/acl", "snapshot restore"),
     ("DELETE", "/v1/cluster/restore", "snapshot restore"),
+    ("GET", "/v1/cluster/settings", "settings show"),
+    ("PUT", "/v1/cluster/settings", "settings set"),
+    ("POST", "/v1/cluster/settings/import", "settings import"),
     ("GET", "/v1/cluster/backup", "snapshot status"),
     ("PUT", "/v1/cluster/backup", "snapshot save"),
     ("GET", "/v1/status/leader", "status leader"),
@@ -98,6 +101,8 @@ pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
     ("POST", "/v1/cluster/demote", "cluster demote"),
     ("GET", "/v1/cluster/services", "services"),
     ("GET", "/v1/cluster/nodes", "nodes"),
+    ("POST", "/v1/cluster/allow", "nodes allow"),
+    ("POST", "/v1/cluster/withdraw", "nodes withdraw"),
     ("GET", "/v1/cluster/problems", "notify"),
     ("GET", "/v1/operator/raft/configuration", "operator raft list-peers"),
     ("DELETE", "/v1/operator/raft/peer", "operator raft remove-peer"),
