@@ -61,7 +61,7 @@ is_on_standby() {
 @test "the plan changes nothing, lists only what needs a decision, and finds that nothing stays behind" {
   run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
   echo "$output"
-  [[ $status -eq 0 && $output == "Carried over: "*"Works differently"*konsul-agents*/metrics*set-agent-token*"Nothing"*" would be lost"* ]]
+  [[ $status -eq 0 && $output == "Carried over: "*"Works differently"*"nodes allow"*/metrics*set-agent-token*"Nothing"*" would be lost"* ]]
   [[ $output != *"policy app"* ]]
   on 1 test ! -e /var/lib/konsul-migrate
   run on 1 konsulctl migrate switch

@@ -9,6 +9,7 @@ use crate::{
 };
 use anyhow::anyhow;
 use konsul_api::{
+    app::invalid_name_reason,
     join_token::{
         JoinRole, JoinTokenInfo, JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked, JoinTokenState, JoinTokenUse,
     },
@@ -28,6 +29,7 @@ const LISTED_NODES_MAX: usize = 10;
                   Examples:\n  konsulctl cluster generate-token\n  \
                   konsulctl cluster generate-token --ttl 24h --uses 4\n  \
                   konsulctl cluster generate-token --role agent            # for hosts that do not become members\n  \
+                  konsulctl cluster generate-token --role agent --apps web,worker\n  \
                   konsulctl cluster generate-token --role agent --autoscale\n  \
                   konsulctl cluster generate-token --role datacenter       # lets another cluster link to this one\n  \
                   konsulctl cluster generate-token --bootstrap --nodes 3   # asks no server"
@@ -45,6 +47,9 @@ pub(crate) struct GenerateTokenArgs {
     /// For the agents of an autoscaling group: valid until revoked, and a host is removed after it has been unreachable for an hour
     #[arg(long, conflicts_with_all = ["ttl", "uses", "bootstrap"])]
     autoscale: bool,
+    /// Let the new agents act for these applications, as `konsulctl nodes allow` does. The token is then as secret as their keys
+    #[arg(long, value_name = "APP,...", value_delimiter = ',', conflicts_with = "bootstrap")]
+    apps: Vec<String>,
     /// Create one token for several new nodes that form a cluster together
     #[arg(long, requires = "nodes", conflicts_with_all = ["ttl", "uses", "role"])]
     bootstrap: bool,
@@ -84,7 +89,14 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
     if args.autoscale && !matches!(args.role, Some(JoinRoleArg::Agent)) {
         return Err(usage_error("--autoscale is only for agents: add --role agent"));
     }
+    if !args.apps.is_empty() && !matches!(args.role, Some(JoinRoleArg::Agent)) {
+        return Err(usage_error("--apps is only for agents: add --role agent"));
+    }
+    if let Some(why) = args.apps.iter().find_map(|app| invalid_name_reason(app)) {
+        return Err(usage_error(why));
+    }
     let request = JoinTokenRequest {
+        apps: args.apps.clone(),
         ttl: args.ttl.clone(),
         uses: args.uses,
         role: args.role.map(|role| match role {
@@ -179,7 +191,9 @@ fn token_row(token: &JoinTokenInfo) -> Vec<Cell> {
     };
     let expires = token.expires_at.as_deref().unwrap_or("until revoked");
     let nodes = joined_node_names(&token.used_by);
-    output::row(&[&token.id, &state, &ApiNameCell(token.role), &used, &expires, &token.created_from, &nodes])
+    let role = ApiNameCell(token.role);
+    let role = if token.apps.is_empty() { role.to_string() } else { format!("{role} for {}", token.apps.join(",")) };
+    output::row(&[&token.id, &state, &role, &used, &expires, &token.created_from, &nodes])
 }
 
 /// Returns the names of the first nodes that joined with a token, because there may be thousands.

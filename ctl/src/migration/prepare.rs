@@ -288,7 +288,8 @@ pub(crate) async fn create_join_tokens(host: &ConsulInstallation, konsul: &Clien
 }
 
 pub(crate) async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
-    let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
+    let request =
+        JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), ..JoinTokenRequest::default() };
     let response: JoinTokenResponse =
         konsul.send_for_json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
     removal::record_join_token(&response.id)?;

@@ -128,6 +128,9 @@ pub struct NodeOverview {
     /// When a silent agent was heard last: RFC 3339, UTC; absent: it is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard: Option<String>,
+    /// The applications for which an agent acts, ordered by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub apps: Vec<String>,
 }
 
 /// The output of a check between a reboot and its first result.

@@ -34,6 +34,9 @@ pub struct JoinTokenRequest {
     /// removed after one hour of silence. Only for agents, and without `ttl` and `uses`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<bool>,
+    /// The applications that a host is granted when it joins. Only for agents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub apps: Vec<String>,
 }
 
 /// A new token. No other response ever contains it.
@@ -89,6 +92,9 @@ pub struct JoinTokenInfo {
     /// The time at which the token was revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_at: Option<String>,
+    /// The applications that a host is granted when it joins.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub apps: Vec<String>,
 }
 
 /// A node that joined with a token.

@@ -49,7 +49,7 @@ impl MissingPermission {
     }
 
     /// Describes it as the errors of Consul do: `'key:write' on "app/a"`.
-    pub(super) fn in_consuls_words(&self) -> String {
+    pub fn in_consuls_words(&self) -> String {
         let MissingPermission { resource, name, is_prefix, level } = self;
         let permission = format!("'{}:{}'", resource.keyword(), level.keyword());
         match (is_prefix, name.is_empty()) {

@@ -5,6 +5,10 @@
 //! the route reads a view through the consistency gate, or proposes a command. There is no other way to access the state.
 //!
 //! `routes` has the families of routes, and `proxy` the parts that only an agent uses. The other modules are the machinery of both.
+//!
+//! A family of routes is a module in `routes` with a table `ROUTES`, and a line in `ROUTE_TABLES` of `router`.
+//! Dispatch, `Allow`, metric labels, the OpenAPI document and the tests follow from that table. The parser, the errors
+//! and the schema of a JSON body follow from its `impl Object`.
 
 mod agent_api;
 mod audited;
@@ -14,6 +18,7 @@ mod config;
 mod context;
 mod filter;
 mod forward;
+mod host_grants;
 mod limits;
 mod local_view;
 mod permissions;

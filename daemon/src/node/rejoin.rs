@@ -185,6 +185,7 @@ pub(super) fn create_token_command<'a>(
         id: token.id().bytes(),
         public_key: token::public_key(token),
         role: if stays_learner { JoinRole::Learner } else { JoinRole::Voter },
+        apps: "",
         uses_max: 1,
         created_ms: now_ms,
         expires_ms: now_ms.saturating_add(millis(TOKEN_LIFETIME)),

@@ -3,11 +3,12 @@
 use crate::audit::{self, AuditEvent, invalid_text_reason};
 use crate::catalog::remove_node;
 use crate::fields::fields;
+use crate::grant;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::rows::{self, Row};
 use crate::schema::AGENTS;
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError, View};
+use crate::{HostTokenId, Index, Outcome, StateError, View};
 
 /// A host with an agent. It is identified by its name and its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -28,7 +29,14 @@ pub struct AgentHost<'a> {
 
 fields!(AgentHost<'a> { name, spki_hash, join_address, join_token_id, joined_ms, is_autoscaled });
 
-/// Removes a host with an agent, together with its services, checks and sessions.
+impl AgentHost<'_> {
+    /// Returns the id of the token that has the grants of this host.
+    pub fn token_id(&self) -> HostTokenId {
+        HostTokenId::of(self.name, &self.spki_hash)
+    }
+}
+
+/// Removes a host with an agent, together with its services, checks, sessions and grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoveAgent<'a> {
     /// The name of the host.
@@ -52,12 +60,10 @@ impl<'a> LogCommand<'a> for RemoveAgent<'a> {
         if let Some(why) = invalid_text_reason([requested_by, client_address]) {
             return Ok(Outcome::Refused(why));
         }
-        let key = rows::key(&[name]);
-        if w.tables.at(AGENTS).get(&w.txn, &key)?.is_none() {
+        if !clear(w, index, name)? {
             return Ok(Outcome::Written(false));
         }
-        w.delete(AGENTS, &key)?;
-        remove_node(w, index, name)?;
+        w.delete(AGENTS, &rows::key(&[name]))?;
         let what = format!("agent {name}");
         let event = AuditEvent {
             time_ms: now_ms,
@@ -78,13 +84,20 @@ pub(crate) fn has_joined(w: &Writes<'_>, name: &str, spki: &[u8; 32]) -> Result<
     Ok(known.is_some_and(|known| known.value.spki_hash == *spki))
 }
 
-/// Adds a host. An earlier host with its name and another key is removed from the catalog, so that the new one begins without services.
-pub(crate) fn add(w: &mut Writes<'_>, index: Index, host: &AgentHost<'_>) -> Result<(), StateError> {
-    let key = rows::key(&[host.name]);
-    if w.tables.at(AGENTS).get(&w.txn, &key)?.is_some() {
-        remove_node(w, index, host.name)?;
-    }
-    rows::put(w, index, AGENTS, &key, host).map(drop)
+/// Removes what belongs to the host with this name: its grants, and its rows in the catalog. Returns whether there is such a host.
+fn clear(w: &mut Writes<'_>, index: Index, name: &str) -> Result<bool, StateError> {
+    let known = rows::get::<AgentHost<'_>>(&w.tables, &w.txn, AGENTS, &rows::key(&[name]))?;
+    let Some(token) = known.map(|row| row.value.token_id()) else { return Ok(false) };
+    grant::revoke_all(w, index, token)?;
+    remove_node(w, index, name)?;
+    Ok(true)
+}
+
+/// Adds a host with these applications. It inherits nothing from an earlier host with its name and another key.
+pub(crate) fn add(w: &mut Writes<'_>, index: Index, host: &AgentHost<'_>, apps: &[&str]) -> Result<(), StateError> {
+    clear(w, index, host.name)?;
+    rows::put(w, index, AGENTS, &rows::key(&[host.name]), host)?;
+    grant::allow(w, index, host, apps).map(drop)
 }
 
 impl View {

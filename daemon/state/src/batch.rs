@@ -57,6 +57,12 @@ impl Batch<'_> {
         Command::Acl(crate::AclWrite::DeleteToken(accessor)).apply(&mut self.writes, self.applied).map(drop)
     }
 
+    /// Deletes all grants of hosts in the same way, and the join tokens that would make new ones.
+    pub fn delete_grants_of_copy(&mut self) -> Result<(), StateError> {
+        crate::join_token::delete_tokens_if(&mut self.writes, |token| !token.apps.is_empty())?;
+        crate::grant::delete_all(&mut self.writes, self.applied)
+    }
+
     /// Returns the log index that the state has reached, with the commands of this batch.
     pub fn applied(&self) -> Index {
         self.applied

@@ -15,7 +15,7 @@ use crate::{
     AclWrite, AdmitMember, Attribution, AuditEvent, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetHistory,
     FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PermissionBasis, PreparedQueryWrite, Proposal,
     PruneAudit, RemoveAgent, Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster,
-    UseJoinToken, WriteClusterRecord, WriteLink, txn,
+    UseJoinToken, WriteClusterRecord, WriteGrants, WriteLink, txn,
 };
 
 /// Defines [`Command`] from its rows: the numbers with which the encoded command begins, its type, and whether it makes the state larger or
@@ -182,6 +182,8 @@ commands! {
     35 => ForgetHistory(ForgetHistory<'a>), adds_data: never_adds_data;
     /// Creates, changes or removes the links with a datacenter.
     37 => Link(WriteLink<'a>), adds_data: never_adds_data;
+    /// Grants applications to an agent, or withdraws them.
+    40 => Grants(WriteGrants<'a>), adds_data: never_adds_data;
 }
 
 /// For commands that free space, and those for the cluster itself. They are accepted as long as possible.

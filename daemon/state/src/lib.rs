@@ -25,6 +25,7 @@ mod digest;
 mod error;
 mod event;
 mod fields;
+mod grant;
 mod history_state;
 mod ids;
 mod indexes;
@@ -62,9 +63,9 @@ mod writes;
 
 pub use acl::{
     ANONYMOUS_ACCESSOR, AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken,
-    AclWrite, CompiledPolicy, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME,
+    AclWrite, CompiledPolicy, EnableAcl, HostTokenId, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME,
     MANAGEMENT_RULES, NodeIdentity, PermissionBasis, Permissions, PolicyCache, READ_ONLY_POLICY_ID,
-    READ_ONLY_POLICY_NAME, ResolvedToken, Resource, Rule, ServiceIdentity, TokenLocality,
+    READ_ONLY_POLICY_NAME, ResolvedToken, Resource, Rule, ServiceIdentity, TokenLocality, is_host_accessor,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
 pub use audit::{
@@ -85,6 +86,7 @@ pub use digest::{CheckPoint, Digest, Digester};
 pub use error::StateError;
 pub use event::{EVENTS_MAX, Event};
 pub use fields::{Decode, Encode, decode_versioned, encode_versioned, encoded};
+pub use grant::{HOST_APPS_MAX, WriteGrants};
 pub use ids::Index;
 pub use join_token::{
     CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinToken,

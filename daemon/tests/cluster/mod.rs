@@ -11,6 +11,7 @@ mod closed;
 mod crash;
 mod datacenter;
 mod differences;
+mod grants;
 mod host_settings;
 mod links;
 mod lock_command;

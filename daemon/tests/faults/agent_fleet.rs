@@ -1,4 +1,4 @@
-//! Agents as operators see them: the list of hosts, the services that these may have, and a new CA of the cluster.
+//! Agents as operators see them: the list of hosts, and a new CA of the cluster.
 
 use crate::support::agents::{agents, register, wait_ready, wait_status};
 use crate::support::send_as;
@@ -62,31 +62,6 @@ fn an_agent_may_always_restart_without_affecting_its_server() {
     other.kill9();
     let response = konsulctl::run_ok(agent, "cluster can-restart");
     assert!(response.starts_with("yes: this host is an agent"), "{response}");
-}
-
-#[test]
-fn with_access_control_a_role_limits_the_services_of_agents() {
-    let cluster = agents(1, 1);
-    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
-    let root = konsulctl::enable_acl(server, "--anonymous none");
-    let add = |service: &str| {
-        send_as(agent, &root, "PUT /v1/agent/service/register", &json!({ "Name": service }).to_string())
-    };
-    assert_eq!(add("db").status, 200, "without the role, nothing limits them");
-    let rules = r#"service_prefix "web" { policy = "write" }"#;
-    for (line, body) in [
-        ("PUT /v1/acl/policy", json!({ "Name": "hosts", "Rules": rules })),
-        ("PUT /v1/acl/role", json!({ "Name": "konsul-agents", "Policies": [{ "Name": "hosts" }] })),
-    ] {
-        let reply = send_as(server, &root, line, &body.to_string());
-        assert_eq!(reply.status, 200, "{reply}");
-    }
-    assert_eq!(add("web-1").status, 200);
-    let refused = add("cache");
-    assert_eq!((refused.status, refused.header("X-Konsul-Missing")), (403, Some("service:write cache")), "{refused}");
-    assert!(refused.text().contains("the role `konsul-agents` lacks service:write"), "{refused}");
-    let found: Vec<Value> = send_as(server, &root, "GET /v1/catalog/service/cache", "").json();
-    assert!(found.is_empty(), "{found:?}");
 }
 
 #[test]

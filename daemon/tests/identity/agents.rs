@@ -21,6 +21,7 @@ async fn token(node: &Node) -> Token {
         id: token.id().bytes(),
         public_key: token::public_key(&token),
         role: JoinRole::Agent,
+        apps: "",
         uses_max: JOIN_TOKEN_USES_UNLIMITED,
         created_ms: now_ms(),
         expires_ms: now_ms() + 3_600_000,

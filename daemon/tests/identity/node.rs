@@ -334,8 +334,17 @@ impl Node {
         let (id, public_key, created_ms) = (token.id().bytes(), token::public_key(&token), now_ms());
         let expires_ms = created_ms + u64::try_from(ttl.as_millis()).unwrap();
         let (requested_by, client_address, role) = ("test", "", JoinRole::Voter);
-        let made =
-            CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address };
+        let made = CreateJoinToken {
+            id,
+            public_key,
+            role,
+            apps: "",
+            uses_max,
+            created_ms,
+            expires_ms,
+            requested_by,
+            client_address,
+        };
         self.consensus.propose(&made).await.unwrap();
         token
     }

@@ -2,7 +2,8 @@
 
 pub(crate) mod checks;
 pub(crate) mod events;
-pub(crate) mod import;
+pub(crate) mod grants;
+mod import;
 pub(crate) mod nodes;
 pub(crate) mod registration;
 pub(crate) mod services;

@@ -1,5 +1,6 @@
 //! `konsulctl nodes`: all hosts of the catalog, or one with its services and checks.
 
+use super::grants::{self, GrantArgs};
 use super::{WatchFlag, checks, decode_or_default, format_address, status_cell, worst_failing_check};
 use crate::{
     client::{ApiRequest, path::Path},
@@ -22,7 +23,7 @@ use serde_json::json;
                         external hosts, which clients registered. `konsulctl cluster peers` shows the members as Raft \
                         sees them. Exit code 1 if there is no such host.\n\n\
                         Examples:\n  konsulctl nodes\n  konsulctl nodes web1\n  konsulctl nodes --silent\n  \
-                        konsulctl nodes --watch\n  konsulctl nodes remove web1-consul")]
+                        konsulctl nodes --watch\n  konsulctl nodes allow web1 web\n  konsulctl nodes remove web1-consul")]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct NodesArgs {
     #[command(subcommand)]
@@ -37,9 +38,22 @@ pub(crate) struct NodesArgs {
     watch_flag: WatchFlag,
 }
 
-/// A change of the list of hosts.
+/// A change of a host.
 #[derive(Debug, clap::Subcommand)]
 enum NodesCommand {
+    /// Let an agent act for applications, so that its watches, standby pairs and jobs need no token
+    #[command(
+        after_help = "Root on that host can then use the keys below APP/ and the locks of APP, and only hosts with \
+                            the grant can register the service APP. The grant ends when the host is removed. Run this \
+                            on a server with sudo, or with a management token.\n\n\
+                            Examples:\n  konsulctl nodes allow n4 web worker"
+    )]
+    Allow(GrantArgs),
+    /// Withdraw applications from an agent
+    #[command(after_help = "The host loses their keys and locks at once. Its instances of these services leave the \
+                            catalog, unless no other host has the grant.\n\n\
+                            Examples:\n  konsulctl nodes withdraw n4 worker")]
+    Withdraw(GrantArgs),
     /// Remove external hosts, with their services and checks
     #[command(after_help = "`konsulctl cluster remove` removes servers and agents.")]
     Remove {
@@ -53,20 +67,29 @@ enum NodesCommand {
 #[derive(Debug, Serialize)]
 struct HostDetails {
     node: Node,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    apps: Vec<String>,
     services: Vec<Service>,
     checks: Vec<Check>,
 }
 
 pub(crate) async fn run(args: &NodesArgs, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(NodesCommand::Remove { names }) = &args.subcommand {
-        return remove(names, context).await;
+    match &args.subcommand {
+        Some(NodesCommand::Allow(grant)) => return grants::allow(grant, context).await,
+        Some(NodesCommand::Withdraw(grant)) => return grants::withdraw(grant, context).await,
+        Some(NodesCommand::Remove { names }) => return remove(names, context).await,
+        None => {}
     }
     let checks_path = |name: &String| Path::of_object("/v1/health/node/", name);
     let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), checks_path, context).await? else {
         return list(args, context).await;
     };
     let paths = vec![Path::of_object("/v1/catalog/node-services/", name), Path::of_object("/v1/health/node/", name)];
-    args.watch_flag.show_once_or_watch(paths, context, |bodies| show_one(name, bodies, context)).await
+    // Read once, because a watch of this list would wake at each change of any host.
+    let hosts: Vec<NodeOverview> = context.client.get("/v1/cluster/nodes").await?;
+    let apps =
+        hosts.into_iter().find(|host| host.name.eq_ignore_ascii_case(name)).map(|host| host.apps).unwrap_or_default();
+    args.watch_flag.show_once_or_watch(paths, context, |bodies| show_one(name, &apps, bodies, context)).await
 }
 
 async fn remove(names: &[String], context: &Context) -> anyhow::Result<Exit> {
@@ -125,11 +148,15 @@ fn show_all(
 /// `servers`: the versions of the servers, if they are known.
 fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> String {
     let has_versions = nodes.iter().any(|node| node.version.is_some());
+    let has_apps = nodes.iter().any(|node| !node.apps.is_empty());
     let has_times = nodes.iter().any(|node| node.heard.is_some());
     let mut rows = Vec::new();
     for node in nodes {
         let kind = ApiNameCell(node.kind);
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status_cell(&node.status), &node.services]);
+        if has_apps {
+            cells.push(Cell::new(if node.apps.is_empty() { "-".to_owned() } else { node.apps.join(",") }));
+        }
         if has_versions {
             cells.push(Cell::new(node_version(node, servers).unwrap_or("-")));
         }
@@ -139,6 +166,9 @@ fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> Strin
         rows.push(cells);
     }
     let mut header = vec!["NODE", "ADDRESS", "KIND", "STATUS", "SERVICES"];
+    if has_apps {
+        header.push("APPS");
+    }
     let version_column = if servers.is_some() { "VERSION" } else { "AGENT VERSION" };
     if has_versions {
         header.push(version_column);
@@ -146,7 +176,7 @@ fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> Strin
     if has_times {
         header.push("HEARD");
     }
-    output::table_with_optional_columns(&header, &["SERVICES", version_column], rows)
+    output::table_with_optional_columns(&header, &["SERVICES", "APPS", version_column], rows)
 }
 
 /// Returns the version that a server reports itself, or else the one in the catalog.
@@ -160,19 +190,19 @@ fn node_version<'v>(node: &'v NodeOverview, servers: Option<&'v UpgradeStatus>) 
     node.version.as_deref()
 }
 
-fn show_one(name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
+fn show_one(name: &str, apps: &[String], bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let NodeServices { node, services } = decode_or_default(&bodies[0])?;
     let Some(node) = node else {
         return Err(unknown_host_error(name));
     };
-    let host = HostDetails { node, services, checks: decode_or_default(&bodies[1])? };
+    let host = HostDetails { node, apps: apps.to_vec(), services, checks: decode_or_default(&bodies[1])? };
     context.output.print_result(&host, || describe_host(&host))
 }
 
 fn describe_host(host: &HostDetails) -> String {
     let meta: Vec<String> = host.node.meta.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect();
     let mut fields = vec![("Node", host.node.node.clone()), ("Address", host.node.address.clone())];
-    for (name, value) in [("Id", host.node.id.clone()), ("Meta", meta.join(", "))] {
+    for (name, value) in [("Id", host.node.id.clone()), ("Meta", meta.join(", ")), ("Apps", host.apps.join(", "))] {
         if !value.is_empty() {
             fields.push((name, value));
         }

@@ -144,6 +144,7 @@ mod tests {
             created_from: String::new(),
             expires_at: expires_at.map(str::to_owned),
             revoked_at: None,
+            apps: Vec::new(),
         };
         let verdict = |token| check_token_expiry(&[token]).map(|finding| finding.verdict);
         assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![])), Some(FindingLevel::Warning));

@@ -70,7 +70,7 @@ async fn behavior_differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
         source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED;
     if has_access_control {
         let files =
-            "they need no token, so root on a host can register any service; the role konsul-agents limits that";
+            "they need no token, so root on a host can register any service; `konsulctl nodes allow` reserves a name";
         found.push(BehaviorDiffers.into_finding("services in files", files));
         found.push(BehaviorDiffers.into_finding("metrics", "Konsul's are at /metrics, which needs no token"));
     } else {

@@ -22,6 +22,7 @@ use crate::acl::{Denied, Refusal};
 use crate::http::config::{HostContext, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, MemberContext, NodeState};
 use crate::http::forward::{Forwarding, forward, with_outage_reason};
+use crate::http::host_grants::{with_grant_advice, with_host_mark};
 use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
@@ -270,6 +271,13 @@ async fn handle_route_match(
             let headers = with_token.as_deref().unwrap_or(&parts.headers);
             let marked = permissions::with_remote_mark(&node, client, headers);
             let headers = marked.as_deref().unwrap_or(headers);
+            let for_host = match node {
+                NodeState::Agent(_) => {
+                    with_host_mark(headers, permissions::acts_for_host(route, client, &query, &parts.headers))
+                }
+                NodeState::Member(_) | NodeState::NotYetMember(..) => None,
+            };
+            let headers = for_host.as_deref().unwrap_or(headers);
             let caller = permissions::identify_caller(route, client, &query, headers);
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
@@ -278,7 +286,7 @@ async fn handle_route_match(
                 if is_cut_off_by_stop(node.host(), route, &request) { Err(ApiError::stopping()) } else { answered };
             let mut response = answered.unwrap_or_else(|error| {
                 record_refused_request(node, client, &request, &error);
-                error.to_response(route.error_format == ErrorFormat::Json)
+                with_grant_advice(error, &request).to_response(route.error_format == ErrorFormat::Json)
             });
             if let NodeState::Member(context) = node {
                 add_leader_headers(context, route, &request, &mut response);

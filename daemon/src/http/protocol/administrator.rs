@@ -7,6 +7,9 @@ use hyper::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};
 use konsul_api::headers::ADMINISTRATOR_SCHEME;
 
 const USER_BYTES_MAX: usize = 64;
+/// A further value of the header: the request acts for the applications of the host. It differs from the mark of an administrator, because
+/// agents of 1.1.0 send that one, too, and share the cached response with their other clients.
+pub(crate) const HOST_MARK: HeaderValue = HeaderValue::from_static("Konsul-Host");
 
 /// The value of the header in a request that an agent forwards.
 #[derive(Debug, Clone)]
@@ -27,6 +30,11 @@ pub(crate) fn sudo_user<'h>(client: &Client, headers: &'h HeaderMap) -> Option<&
 /// Returns whether an agent forwards the request of an administrator of its host.
 pub(crate) fn is_from_agent_administrator(client: &Client, headers: &HeaderMap) -> bool {
     client.agent().is_some() && trusted_text(client, headers).is_some()
+}
+
+/// Returns whether a request of an agent acts for the applications of its host.
+pub(crate) fn has_host_mark(headers: &HeaderMap) -> bool {
+    headers.get_all(PROXY_AUTHORIZATION).iter().any(|value| *value == HOST_MARK)
 }
 
 impl AdministratorMark {

@@ -1,6 +1,7 @@
 //! The client of a request: on the network, or a process on this host that may use the admin socket.
 
 use crate::http::limits::LinkQuota;
+use konsul_state::HostTokenId;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub(crate) struct LinkClient {
 pub(crate) struct AgentClient {
     pub(crate) address: SocketAddr,
     pub(crate) name: Arc<str>,
+    /// Follows from the key that the connection has proved, so a host that takes the name gets none of these grants.
+    pub(crate) token_id: Arc<HostTokenId>,
     /// Whether the host has shown that it is alive since the response to its request was polled last.
     pub(crate) has_new_heartbeat: AtomicBool,
     /// Whether the catalog had an unsupported release for the host when it connected. It may have been upgraded since.

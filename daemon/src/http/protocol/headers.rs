@@ -47,6 +47,8 @@ pub(crate) mod name {
     pub(crate) const STATE_INDEX: HeaderName = HeaderName::from_static("x-konsul-state");
     /// How long the client's token is still valid, in milliseconds.
     pub(crate) const TOKEN_VALID_FOR_MS: HeaderName = HeaderName::from_static("x-konsul-valid-for");
+    /// An agent marks a request that acts for the applications of its host. The mark stays within the agent.
+    pub(crate) const FOR_HOST: HeaderName = HeaderName::from_static("x-konsul-for-host");
     /// An agent marks a request that is not a lookup by a client on its own host.
     pub(crate) const NOT_LOCAL: HeaderName = HeaderName::from_static("x-konsul-not-local");
     /// The index of the newest change that took permissions from clients.

@@ -4,6 +4,7 @@
 //! the session renewals of a program pass its own reads and writes, and its local requests those that wait for a lost datacenter.
 
 use super::forwarded_read::filter_params;
+use crate::http::protocol::headers::name;
 use crate::link::PERMISSIONS_HEADER;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderName, USER_AGENT};
@@ -33,7 +34,8 @@ impl ClientQueues {
         request: &Request<B>,
     ) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
         // Requests count as those of one client if they have the same method, family of routes, datacenter and values of these headers.
-        let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER];
+        let names =
+            [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER, name::FOR_HOST];
         // For example `kv` or `session`.
         let family = request.uri().path().split('/').nth(2);
         let datacenter = filter_params(request.uri(), |name| matches!(name, b"dc" | b"datacenter"));

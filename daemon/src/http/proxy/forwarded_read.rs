@@ -13,13 +13,14 @@ use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 /// The headers on which the response to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
-const VARY_HEADERS: [HeaderName; 6] = [
+const VARY_HEADERS: [HeaderName; 7] = [
     HOST,
     ACCEPT_ENCODING,
     AUTHORIZATION,
     HeaderName::from_static("x-consul-token"),
     PERMISSIONS_HEADER,
     name::NOT_LOCAL,
+    name::FOR_HOST,
 ];
 
 /// How long a read waits for the next response. After that, this host checks whether clients still repeat the read.

@@ -1,6 +1,6 @@
 //! Sends requests of clients to a server, and returns its responses: from an agent, or from a server to a linked datacenter.
 
-use crate::http::protocol::administrator::AdministratorMark;
+use crate::http::protocol::administrator::{AdministratorMark, HOST_MARK};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
@@ -37,7 +37,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Headers that concern only one connection or this host, and those that the HTTP library writes itself.
-const HOP_BY_HOP_HEADERS: [HeaderName; 17] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 18] = [
     CONNECTION,
     CONTENT_LENGTH,
     DATE,
@@ -50,6 +50,7 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 17] = [
     TRAILER,
     TRANSFER_ENCODING,
     UPGRADE,
+    name::FOR_HOST,
     name::FROM_OTHER_DATACENTER,
     name::STATE_INDEX,
     name::REQUEST_UNPROCESSED,
@@ -198,9 +199,13 @@ impl Relay {
         cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, RelayError> {
         let received = std::mem::take(request.headers_mut());
+        let acts_for_host = !self.crosses_link && received.contains_key(name::FOR_HOST);
         *request.headers_mut() = strip_hop_by_hop(received);
         if let Some(AdministratorMark(mark)) = request.extensions_mut().remove() {
             request.headers_mut().insert(PROXY_AUTHORIZATION, mark);
+        }
+        if acts_for_host {
+            request.headers_mut().append(PROXY_AUTHORIZATION, HOST_MARK);
         }
         let is_read = request.method() == Method::GET;
         let mut offered = self.shared.rebuilder.offer(&mut request);

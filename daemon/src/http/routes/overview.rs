@@ -73,7 +73,7 @@ impl Lookup for OverviewLookup {
             OverviewLookup::Nodes => {
                 for node in &summary.nodes {
                     if sees_all || guard.may_see_node(node.name) {
-                        page.serialize_element(&node_overview(view, node)?)?;
+                        page.serialize_element(&node_overview(view, guard, node)?)?;
                     }
                 }
             }
@@ -106,7 +106,7 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
-fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
+fn node_overview(view: &View, guard: &AclGuard, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
     let health = view.check(node.name, SERF_HEALTH)?.map(|row| row.value);
     let health = health.filter(|check| check.origin == RegistrationOrigin::Cluster);
     let kind = match (view.agent_host(node.name)?, &health) {
@@ -116,7 +116,10 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
     };
     let silent = health.filter(|check| check.status == CheckStatus::Critical);
     let version = if kind == NodeKind::Agent { agent_release::reported(view, node.name)? } else { None };
+    let sees_all = guard.allows(Resource::Operator, b"", Level::Read);
+    let apps = view.host_apps(node.name)?.into_iter().filter(|app| sees_all || !guard.hides(Resource::Service, app));
     Ok(NodeOverview {
+        apps: apps.map(str::to_owned).collect(),
         name: node.name.to_owned(),
         address: node.address.to_owned(),
         status: node.status.api_name().to_owned(),

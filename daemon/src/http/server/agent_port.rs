@@ -22,7 +22,7 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use konsul_api::sync::lock;
-use konsul_state::{StateError, View};
+use konsul_state::{HostTokenId, StateError, View};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::{BuildHasher as _, RandomState};
@@ -124,7 +124,13 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let (client, _link_slot) = match find_owner(context, claim).await {
         Ok(Some(KeyOwner::Agent { name, is_too_old })) => {
             let has_new_heartbeat = AtomicBool::new(false);
-            (Client::Agent(AgentClient { address, name, has_new_heartbeat, was_too_old: is_too_old }.into()), None)
+            let token_id = HostTokenId::of(&name, &spki_sha256).into();
+            (
+                Client::Agent(
+                    AgentClient { address, name, token_id, has_new_heartbeat, was_too_old: is_too_old }.into(),
+                ),
+                None,
+            )
         }
         Ok(Some(KeyOwner::Datacenter(datacenter))) => {
             let label = format!("the link from {datacenter}").into();

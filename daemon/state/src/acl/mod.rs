@@ -7,6 +7,7 @@
 mod compiled;
 mod enable;
 mod former_tokens;
+mod host_token;
 mod login;
 mod permission_check;
 mod permissions;
@@ -19,6 +20,7 @@ mod write;
 
 pub use compiled::{CompiledPolicy, PolicyCache};
 pub use enable::EnableAcl;
+pub use host_token::{HostTokenId, is_host_accessor};
 pub use login::{AclAuthMethod, AclBindType, AclBindingRule, TokenLocality};
 pub use permission_check::{AclChecked, PermissionBasis};
 pub use permissions::Permissions;
@@ -31,7 +33,9 @@ pub use view::{
 };
 pub use write::AclWrite;
 
+pub(crate) use host_token::{host_token, key_rules};
 pub(crate) use permission_check::{
     EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, TAG_ACL_CHECKED_WITH_BASIS, is_check_current,
     record_acl_change,
 };
+pub(crate) use write::{revoke_token, store_token};

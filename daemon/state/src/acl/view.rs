@@ -1,6 +1,7 @@
 //! Reads access control: finds the token of a secret, and the rules of this token.
 
 use super::compiled::{CompiledPolicy, NoCache, PolicyCache};
+use super::host_token::{host_rules, is_host_accessor};
 use super::login::{AclAuthMethod, AclBindingRule};
 use super::permissions::Permissions;
 use super::row::{AclPolicy, AclRole, AclToken, Identities};
@@ -162,9 +163,11 @@ impl View {
         accessor.map(|accessor| accessor.try_into().map_err(invalid)).transpose()
     }
 
-    /// Returns all tokens, ordered by accessor.
+    /// Returns all tokens but those of hosts, ordered by accessor. So no list, export or restore contains a grant.
     pub fn acl_tokens(&self) -> Result<Vec<Row<AclToken<'_>>>, StateError> {
-        self.rows(ACL_TOKENS, &[])
+        let mut tokens: Vec<Row<AclToken<'_>>> = self.rows(ACL_TOKENS, &[])?;
+        tokens.retain(|row| !is_host_accessor(&row.value.accessor));
+        Ok(tokens)
     }
 
     /// Returns the auth method with this name.
@@ -216,7 +219,11 @@ impl View {
             // The anonymous token does not exist, so these clients have no permissions.
             return if secret.is_none() { self.resolve(grants, datacenter, cache).map(Some) } else { Ok(None) };
         };
-        grants.add(modify_index, &token.policies, &token.identities, datacenter);
+        if is_host_accessor(&accessor) {
+            grants = Grants { identity_rules: host_rules(&token.identities), newest_index: modify_index, ..grants };
+        } else {
+            grants.add(modify_index, &token.policies, &token.identities, datacenter);
+        }
         for id in &token.roles {
             if let Some(role) = self.acl_role(id)? {
                 grants.add(role.modify_index, &role.value.policies, &role.value.identities, datacenter);
@@ -225,11 +232,6 @@ impl View {
         let ResolvedToken { permissions, modify_index, .. } = self.resolve(grants, datacenter, cache)?;
         let permissions = permissions.with_list_level(self.acl_needs_list_level()?);
         Ok(Some(ResolvedToken { accessor, permissions, expires_ms: token.expires_ms, modify_index }))
-    }
-
-    /// Returns the permissions of the role with this name; `None`: there is no such role.
-    pub fn acl_role_permissions(&self, name: &str, datacenter: &str) -> Result<Option<Permissions>, StateError> {
-        Ok(self.resolve_acl_role(name, datacenter, &NoCache)?.map(|token| token.permissions))
     }
 
     /// Returns an anonymous token that has only the role with this name; `None`: there is no such role.

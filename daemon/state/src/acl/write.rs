@@ -1,5 +1,6 @@
 //! Applies changes of access control.
 
+use super::host_token::is_host_accessor;
 use super::login::{self, AclAuthMethod, AclBindingRule};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
 use super::row::{AclPolicy, AclRole, AclToken};
@@ -143,6 +144,14 @@ impl View {
 
 impl<'a> LogCommand<'a> for AclWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
+        if let AclWrite::Token(AclToken { accessor, .. }) | AclWrite::DeleteToken(accessor) = self
+            && is_host_accessor(accessor)
+            && version::current(w)? >= VERSION_OF_SAFE_DEFAULTS
+        {
+            let why =
+                "this accessor stands for the grants of a host; change them with `konsulctl nodes allow` or `withdraw`";
+            return Ok(Outcome::Refused(why.to_owned()));
+        }
         match self {
             AclWrite::Mode(mode) => {
                 w.put(SM, sm::ACL_MODE_KEY, &[&encoded(mode)])?;
@@ -185,13 +194,7 @@ impl<'a> LogCommand<'a> for AclWrite<'a> {
             AclWrite::DeleteToken(ANONYMOUS_ACCESSOR) => {
                 Ok(Outcome::Refused("Delete operation not permitted on the anonymous token".to_owned()))
             }
-            AclWrite::DeleteToken(accessor) => {
-                let existed = login::delete_token(w, index, accessor)?;
-                if existed {
-                    record_acl_change(w, index, true);
-                }
-                Ok(Outcome::Written(existed))
-            }
+            AclWrite::DeleteToken(accessor) => revoke_token(w, index, accessor).map(Outcome::Written),
             AclWrite::AuthMethod(method) => login::put_method(w, index, method),
             AclWrite::BindingRule(binding) => login::put_binding(w, index, binding),
             AclWrite::DeleteAuthMethod(name) => login::delete_method(w, index, name),
@@ -299,12 +302,27 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     if !token.auth_method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.auth_method.as_bytes())?.is_none() {
         return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.auth_method)));
     }
-    let old_secret = token_secret_hash(w, &token.accessor)?;
     if let Some(owner) = w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret_hash)?
         && owner != token.accessor
     {
         return Ok(Outcome::Refused("Invalid Token: SecretID is already in use".to_owned()));
     }
+    store_token(w, index, token)?;
+    Ok(Outcome::Written(true))
+}
+
+/// Deletes a token. Returns whether it existed.
+pub(crate) fn revoke_token(w: &mut Writes<'_>, index: Index, accessor: &[u8; 16]) -> Result<bool, StateError> {
+    let existed = login::delete_token(w, index, accessor)?;
+    if existed {
+        record_acl_change(w, index, true);
+    }
+    Ok(existed)
+}
+
+/// Creates or replaces a valid token.
+pub(crate) fn store_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<(), StateError> {
+    let old_secret = token_secret_hash(w, &token.accessor)?;
     if let Some(replaced) = old_secret.filter(|old| *old != token.secret_hash) {
         w.delete(ACL_SECRETS, &replaced)?;
     }
@@ -315,5 +333,5 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
         let may_revoke = put == PutEffect::Changed || token.accessor == ANONYMOUS_ACCESSOR;
         record_acl_change(w, index, may_revoke);
     }
-    Ok(Outcome::Written(true))
+    Ok(())
 }

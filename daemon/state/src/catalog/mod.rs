@@ -26,7 +26,7 @@ pub use write::{CatalogWrite, CheckReport, Deregistration};
 pub(crate) use check::put as put_check;
 pub(crate) use node::put as put_node;
 pub(crate) use register::{capacity_refusal, invalid_reason};
-pub(crate) use remove::{remove_check, remove_node, remove_service};
+pub(crate) use remove::{remove_check, remove_instances, remove_node, remove_service};
 pub(crate) use service::put as put_service;
 
 use crate::changes::WatchKind;

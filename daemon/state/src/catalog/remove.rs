@@ -6,7 +6,7 @@ use super::{Service, node_id, remove_from_name_index};
 use crate::changes::WatchKind;
 use crate::check::Check;
 use crate::rows;
-use crate::schema::{CHECKS, CHECKS_BY_SERVICE, NODES, NODES_BY_ID, SERVICES};
+use crate::schema::{CHECKS, CHECKS_BY_SERVICE, NODES, NODES_BY_ID, SERVICES, SERVICES_BY_NAME};
 use crate::writes::Writes;
 use crate::{Index, StateError, session};
 
@@ -30,6 +30,20 @@ pub(crate) fn remove_node(w: &mut Writes<'_>, index: Index, node: &str) -> Resul
     w.indexes.set(NODES, index.get());
     w.changes.rows.push((WatchKind::Nodes, key.into()));
     Ok(true)
+}
+
+/// Removes the instances of a service on a host. Returns whether there were any.
+pub(crate) fn remove_instances(
+    w: &mut Writes<'_>,
+    index: Index,
+    node: &str,
+    service: &str,
+) -> Result<bool, StateError> {
+    let ids = ids_under_name_prefix(w, SERVICES_BY_NAME, &[service, node])?;
+    for id in &ids {
+        remove_service(w, index, node, id)?;
+    }
+    Ok(!ids.is_empty())
 }
 
 /// Removes an instance. Returns whether it existed.

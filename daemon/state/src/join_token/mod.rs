@@ -9,14 +9,16 @@ pub(crate) use record::decode;
 pub use record::{JoinToken, JoinTokenRevocation, JoinTokenUse};
 
 use crate::agent_host::{self, AgentHost};
-use crate::audit::{self, AuditEvent, invalid_text_reason};
+use crate::audit::{self, AUDIT_TEXT_BYTES_MAX, AuditEvent, invalid_text_reason};
 use crate::fields::fields;
+use crate::grant::invalid_apps_reason;
 use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::JOIN_TOKENS;
+use crate::version::VERSION_OF_SAFE_DEFAULTS;
 use crate::writes::Writes;
 use crate::{Index, JoinRole, JoinTokenRefusal, NotApplied, Outcome, Proposal, StateError, View};
-use record::id_text;
+use record::{id_text, split_apps};
 
 /// The largest number of nodes that may join with one token, unless it is for any number.
 pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
@@ -34,6 +36,8 @@ pub struct CreateJoinToken<'a> {
     pub public_key: [u8; 32],
     /// The role of a node that joins with the token.
     pub role: JoinRole,
+    /// The applications that an agent is granted when it joins, separated by commas. The log contains them since cluster version 8.
+    pub apps: &'a str,
     /// The number of nodes that may join with the token: at most [`JOIN_TOKEN_USES_MAX`], or [`JOIN_TOKEN_USES_UNLIMITED`].
     pub uses_max: u32,
     /// The creation time. Tokens that have expired by then are deleted.
@@ -46,7 +50,7 @@ pub struct CreateJoinToken<'a> {
     pub client_address: &'a str,
 }
 
-fields!(CreateJoinToken<'a> { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address });
+fields!(CreateJoinToken<'a> { id, public_key, apps = 0x80, role, uses_max, created_ms, expires_ms, requested_by, client_address });
 
 impl CreateJoinToken<'_> {
     /// Returns the reason why the token is invalid, regardless of the state; `None`: it is valid.
@@ -57,6 +61,12 @@ impl CreateJoinToken<'_> {
         }
         if !id.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7')) {
             return Some(format!("a token id is 8 characters of a-z and 2-7, not {}", id_text(id)));
+        }
+        if !self.apps.is_empty() && *role != JoinRole::Agent {
+            return Some("only a token for agents can grant applications".to_owned());
+        }
+        if let Some(why) = invalid_apps_reason(&split_apps(self.apps)) {
+            return Some(why);
         }
         let is_unlimited_for_agents = *role == JoinRole::Agent && *uses_max == JOIN_TOKEN_USES_UNLIMITED;
         let has_valid_uses = is_unlimited_for_agents || (1..=JOIN_TOKEN_USES_MAX).contains(uses_max);
@@ -72,6 +82,10 @@ impl Proposal for CreateJoinToken<'_> {
     const COMMAND_TAG: Option<u8> = Some(10);
     const METRIC_LABELS: &'static [&'static str] = &["token_create"];
 
+    fn cluster_version_min(&self) -> u32 {
+        if self.apps.is_empty() { Self::CLUSTER_VERSION_MIN } else { VERSION_OF_SAFE_DEFAULTS }
+    }
+
     fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         expect_no_result(reply)
     }
@@ -82,12 +96,22 @@ impl<'a> LogCommand<'a> for CreateJoinToken<'a> {
         if let Some(why) = self.invalid_reason() {
             return Ok(Outcome::Refused(why));
         }
-        let CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address } =
-            *self;
+        let CreateJoinToken {
+            id,
+            public_key,
+            role,
+            apps,
+            uses_max,
+            created_ms,
+            expires_ms,
+            requested_by,
+            client_address,
+        } = *self;
         let token = JoinToken {
             id,
             public_key,
             role,
+            apps: apps.to_owned(),
             uses_max,
             created_ms,
             expires_ms,
@@ -228,6 +252,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
                     joined_ms: now_ms,
                     is_autoscaled,
                 },
+                &token.app_names(),
             )?;
         }
         if token.uses_max != JOIN_TOKEN_USES_UNLIMITED {
@@ -274,7 +299,8 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
     let role = token.role.api_name();
     let uses = if token.uses_max == JOIN_TOKEN_USES_UNLIMITED { "any".to_owned() } else { token.uses_max.to_string() };
     let end = if token.is_for_autoscaling() { "never".to_owned() } else { token.expires_ms.to_string() };
-    let what = format!("token {id} role={role} uses={uses} expires_ms={end}");
+    let apps = if token.apps.is_empty() { String::new() } else { format!(" apps={}", token.apps) };
+    let what = format!("token {id} role={role} uses={uses} expires_ms={end}{apps}");
     let client = token.created_by.as_str();
     let client_address = token.client_address.as_str();
     let event = AuditEvent {
@@ -282,7 +308,7 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
         event: "token.create",
         client,
         client_address,
-        target: &what,
+        target: &what[..what.floor_char_boundary(AUDIT_TEXT_BYTES_MAX)],
         outcome: "ok",
     };
     audit::append(w, index, &[event])?;
@@ -290,7 +316,7 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
 }
 
 /// Deletes the tokens for which `is_over` is true. A used-up token is kept until it expires, so that another attempt receives the reason.
-fn delete_tokens_if(w: &mut Writes<'_>, is_over: impl Fn(&JoinToken) -> bool) -> Result<(), StateError> {
+pub(crate) fn delete_tokens_if(w: &mut Writes<'_>, is_over: impl Fn(&JoinToken) -> bool) -> Result<(), StateError> {
     let tokens = decode_all(w.tables.at(JOIN_TOKENS).scan_prefix(&w.txn, &[])?)?;
     for token in tokens.iter().filter(|token| is_over(token)) {
         w.tables.at(JOIN_TOKENS).delete(&mut w.txn, &token.id)?;

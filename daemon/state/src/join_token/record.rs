@@ -16,6 +16,8 @@ pub struct JoinToken {
     pub public_key: [u8; 32],
     /// The role of a node that joins with the token.
     pub role: JoinRole,
+    /// The applications that an agent is granted when it joins, separated by commas.
+    pub apps: String,
     /// The number of nodes that may join with the token; [`crate::JOIN_TOKEN_USES_UNLIMITED`]: any number.
     pub uses_max: u32,
     /// The time at which the token was created.
@@ -60,6 +62,11 @@ impl JoinToken {
         id_text(&self.id)
     }
 
+    /// Returns the applications that an agent is granted when it joins.
+    pub fn app_names(&self) -> Vec<&str> {
+        split_apps(&self.apps)
+    }
+
     /// Returns the role in which a node may join, or the reason for the refusal. `has_joined`: the node joined before, and repeats its
     /// request because it missed the response. It can do this only until the token expires.
     pub fn authorize_join(&self, now_ms: u64, has_joined: bool) -> Result<JoinRole, JoinTokenRefusal> {
@@ -99,7 +106,7 @@ impl JoinToken {
     }
 }
 
-fields!(JoinToken { public_key, role, uses_max, created_ms, expires_ms, created_by, client_address, revoked, uses; id });
+fields!(JoinToken { public_key, apps = 0x80, role, uses_max, created_ms, expires_ms, created_by, client_address, revoked, uses; id });
 fields!(JoinTokenRevocation { at_ms, client });
 fields!(JoinTokenUse { spki_hash, name, node_address, at_ms });
 
@@ -107,6 +114,10 @@ fields!(JoinTokenUse { spki_hash, name, node_address, at_ms });
 pub(crate) fn decode(key: &[u8], record: &[u8]) -> Result<JoinToken, DecodeError> {
     let id = key.try_into().map_err(|_| DecodeError::Invalid { what: "token id" })?;
     Ok(JoinToken { id, ..decode_versioned(RECORD_VERSION, "token record", record)? })
+}
+
+pub(super) fn split_apps(apps: &str) -> Vec<&str> {
+    apps.split_terminator(',').collect()
 }
 
 /// Returns the id as text. The node that uses the token provides the id, so it may contain any bytes, which are escaped.

@@ -1,6 +1,6 @@
 //! Ends sessions, and releases or deletes the keys that they hold.
 
-use super::{Session, SessionBehavior, dependency_key, record_session_change};
+use super::{Session, SessionBehavior, SessionCreator, dependency_key, record_session_change};
 use crate::changes::{SessionChange, SessionEndReason};
 use crate::codec::DecodeError;
 use crate::kv::{self, EntryHead};
@@ -74,6 +74,30 @@ pub(crate) fn end_sessions_of_check(
 pub(crate) fn end_sessions_of_node(w: &mut Writes<'_>, index: Index, node: &str) -> Result<(), StateError> {
     for id in dependent_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
         end(w, index, id, SessionEndReason::NodeRemoved)?;
+    }
+    Ok(())
+}
+
+/// Ends the sessions of a host that this token has created, and that hold one of the selected keys.
+pub(crate) fn end_holders_on_node(
+    w: &mut Writes<'_>,
+    index: Index,
+    node: &str,
+    accessor: [u8; 16],
+    is_selected: impl Fn(&[u8]) -> bool,
+) -> Result<(), StateError> {
+    for id in dependent_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
+        let session = rows::get::<Session<'_>>(&w.tables, &w.txn, SESSIONS, &id)?;
+        if session.is_none_or(|row| row.value.creator != SessionCreator::Token(accessor)) {
+            continue;
+        }
+        let mut holds_key = false;
+        for key in held_keys(w, id)?.iter().filter(|key| is_selected(key)) {
+            holds_key |= kv::get(&w.tables, &w.txn, key)?.is_some_and(|(head, _)| head.session == Some(id));
+        }
+        if holds_key {
+            end(w, index, id, SessionEndReason::DestroyedByClient)?;
+        }
     }
     Ok(())
 }

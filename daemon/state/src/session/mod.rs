@@ -6,7 +6,7 @@
 mod end;
 mod record;
 
-pub(crate) use end::{end, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
+pub(crate) use end::{end, end_holders_on_node, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
 pub use record::{LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};

@@ -11,24 +11,28 @@ use std::cell::Cell;
 const TOKEN: [u8; 8] = *b"abcdefg2";
 
 /// A store that applies one command after the other.
-struct Log {
-    store: TestStore,
+pub(crate) struct Log {
+    pub(crate) store: TestStore,
     index: Cell<u64>,
 }
 
 impl Log {
+    pub(crate) fn empty() -> Log {
+        Log { store: TestStore::new(), index: Cell::new(1) }
+    }
+
     fn new(uses_max: u32) -> Log {
-        let log = Log { store: TestStore::new(), index: Cell::new(1) };
+        let log = Log::empty();
         assert_eq!(log.apply(&Command::CreateJoinToken(token(JoinRole::Agent, uses_max))).0, Outcome::None);
         log
     }
 
-    fn apply(&self, command: &Command<'_>) -> (Outcome, Changes) {
+    pub(crate) fn apply(&self, command: &Command<'_>) -> (Outcome, Changes) {
         self.index.set(self.index.get() + 1);
         self.store.apply(self.index.get(), command)
     }
 
-    fn join(&self, name: &str, key: u8) -> Result<JoinRole, JoinTokenRefusal> {
+    pub(crate) fn join(&self, name: &str, key: u8) -> Result<JoinRole, JoinTokenRefusal> {
         let (id, spki_hash, node_address) = (TOKEN, [key; 32], "10.0.0.7 on n1");
         match self.apply(&Command::UseJoinToken(UseJoinToken { id, now_ms: 20, name, spki_hash, node_address })).0 {
             Outcome::JoinTokenUsed(used) => used,
@@ -36,7 +40,7 @@ impl Log {
         }
     }
 
-    fn remove(&self, name: &str) -> (Outcome, Changes) {
+    pub(crate) fn remove(&self, name: &str) -> (Outcome, Changes) {
         self.apply(&Command::RemoveAgent(RemoveAgent {
             name,
             now_ms: 30,
@@ -69,16 +73,17 @@ impl Log {
     }
 
     /// Returns the number of rows in the audit.
-    fn audit_len(&self) -> usize {
+    pub(crate) fn audit_len(&self) -> usize {
         self.store.store.view().unwrap().audit_rows(None, 99).unwrap().len()
     }
 }
 
-fn token(role: JoinRole, uses_max: u32) -> CreateJoinToken<'static> {
+pub(crate) fn token(role: JoinRole, uses_max: u32) -> CreateJoinToken<'static> {
     CreateJoinToken {
         id: TOKEN,
         public_key: [1; 32],
         role,
+        apps: "",
         uses_max,
         created_ms: 10,
         expires_ms: 90,

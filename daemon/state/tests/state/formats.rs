@@ -13,7 +13,7 @@ use konsul_state::{
     Node, NodeIdentity, Outcome, OutgoingLink, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration,
     RegistrationOrigin, RemoveAgent, Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session,
     SessionBehavior, SessionWrite, StagedEntry, TokenLocality, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster,
-    UseJoinToken, WriteClusterRecord, WriteLink, Writer,
+    UseJoinToken, WriteClusterRecord, WriteGrants, WriteLink, Writer,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -120,6 +120,8 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
             "agent-remove",
             Command::RemoveAgent(RemoveAgent { name: "web7", now_ms: 300, requested_by: "alice", client_address: "h" }),
         ),
+        ("grants", write_grants()),
+        ("token-create-with-apps", token_create_with(JoinRole::Agent, "web,worker")),
         ("forget-audit", Command::PruneAudit(PruneAudit { before_ms: 300 })),
         ("acl-mode", Command::Acl(AclWrite::Mode(AclMode::Watch))),
         ("acl-hosts-only", Command::Acl(AclWrite::LocalAdminOnly(true))),
@@ -201,6 +203,18 @@ fn acl_checked_with_basis() -> Command<'static> {
     let basis = node.store.view().unwrap().permission_basis(Some(ID), None).unwrap();
     let by = Attribution { author: Author::Token(ID), keep_history: KeepHistory::BestEffort };
     Command::AclChecked { known: 300, basis: Some(basis), by: Some(by), command: b"\x01\x10" }
+}
+
+fn write_grants() -> Command<'static> {
+    Command::Grants(WriteGrants {
+        host: "web7",
+        spki_hash: [6; 32],
+        allows: true,
+        apps: vec!["web", "worker"],
+        now_ms: 300,
+        requested_by: "alice",
+        client_address: "h",
+    })
 }
 
 fn write_link() -> Command<'static> {
@@ -339,10 +353,15 @@ fn check() -> Check<'static> {
 }
 
 fn token_create(role: JoinRole) -> Command<'static> {
+    token_create_with(role, "")
+}
+
+fn token_create_with(role: JoinRole, apps: &'static str) -> Command<'static> {
     Command::CreateJoinToken(CreateJoinToken {
         id: *b"abcdefg2",
         public_key: [7; 32],
         role,
+        apps,
         uses_max: 1_000,
         created_ms: 1_700_000_000_000,
         expires_ms: 1_700_000_060_000,

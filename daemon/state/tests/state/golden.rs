@@ -66,6 +66,7 @@ fn token_write(words: &[&'static str]) -> Command<'static> {
                 id: token_id(id),
                 public_key: [key.parse().unwrap(); 32],
                 role: if role == "voter" { JoinRole::Voter } else { JoinRole::Learner },
+                apps: "",
                 uses_max: uses.parse().unwrap(),
                 created_ms: number(at),
                 expires_ms: number(until),

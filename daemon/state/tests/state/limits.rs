@@ -95,6 +95,7 @@ fn create(limit: RowLimit, number: u8, name: &str) -> Command<'_> {
             id: [b'a' + number; 8],
             public_key: [number; 32],
             role: JoinRole::Voter,
+            apps: "",
             uses_max: 1,
             created_ms: 0,
             expires_ms: 60_000,

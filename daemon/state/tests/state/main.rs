@@ -9,6 +9,7 @@ mod common;
 mod coordination;
 mod formats;
 mod golden;
+mod grants;
 mod history;
 mod limits;
 mod links;

@@ -31,6 +31,7 @@ pub async fn register(consensus: &Consensus, token: &Token, now_ms: u64) -> Resu
         id,
         public_key: token::public_key(token),
         role: JoinRole::Voter,
+        apps: "",
         uses_max: node_count - 1,
         created_ms: now_ms,
         expires_ms: now_ms.saturating_add(millis(BOOTSTRAP_TOKEN_TTL)),

@@ -7,6 +7,7 @@ use crate::cluster::cloned_hosts::AgentProcess;
 use crate::cluster::identity::ClusterCa;
 use crate::http::cluster_info::{CONNECTIONS_PER_HOST_MAX, ClusterInfo};
 use crate::http::context::{ApiRequest, MemberContext};
+use crate::http::host_grants::grant_advice;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, text_value, value};
@@ -40,9 +41,6 @@ const CLONE_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A registration contains one service and its checks.
 const WRITE_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 1 << 20, error_advice: "Use shorter texts, or several registrations." };
-
-/// The role that limits the services of agents.
-const AGENTS_ROLE_NAME: &str = "konsul-agents";
 
 /// The rows of a host, and the hash by which it recognizes them.
 struct HashedRows {
@@ -213,22 +211,18 @@ fn authorize_write(view: &View, request: &ApiRequest<'_>, write: &CatalogWrite<'
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }
     if let CatalogWrite::Register(Registration { service: Some(service), .. }) = write {
-        check_role_allows_service(view, request.datacenter, service.name)?;
+        require_grant(view, host, service.name)?;
     }
     Ok(())
 }
 
-/// Refuses a service that the role of agents may not write. The key of an agent carries no permissions for services, so agents may have any
-/// service if that role does not exist.
-fn check_role_allows_service(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
-    if view.acl_mode()? != AclMode::On {
+/// Refuses a service whose name is that of an application which the host was not granted.
+fn require_grant(view: &View, host: &str, service: &str) -> Result<(), ApiError> {
+    if view.acl_mode()? != AclMode::On || !view.lacks_grant_for_service(host, service)? {
         return Ok(());
     }
-    let permissions = view.acl_role_permissions(AGENTS_ROLE_NAME, datacenter)?;
-    if permissions.is_none_or(|permissions| permissions.allows(Resource::Service, service.as_bytes(), Level::Write)) {
-        return Ok(());
-    }
-    let text = format!("agents may not have the service {service}: the role `{AGENTS_ROLE_NAME}` lacks service:write");
+    let advice = grant_advice(host, &service.to_ascii_lowercase());
+    let text = format!("Permission denied: the host {host} needs a grant to register the service {service}; {advice}");
     let missing =
         MissingPermission { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
     Err(ApiError::DeniedByServer { text, missing_permission: Some(missing.to_string()), reason: None })

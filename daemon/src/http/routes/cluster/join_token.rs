@@ -1,5 +1,6 @@
 //! `/v1/cluster/join-token` and `/v1/cluster/audit`: tokens for joining nodes, and the audit. Errors are JSON with accurate status codes.
 
+use super::grants::checked_apps;
 use crate::audit::{self, event};
 use crate::cluster::ca::{self, CaRecord};
 use crate::cluster::identity::JoinPrerequisitesError;
@@ -70,6 +71,7 @@ impl Object<'_> for JoinTokenRequest {
         );
         let autoscale = "For agents of an autoscaling group: the token is valid until it is revoked, and its hosts are removed after one hour of silence.";
         list.field("autoscale", &mut self.autoscale, autoscale);
+        list.field("apps", &mut self.apps, "For agents: the applications that a host is granted when it joins.");
     }
 }
 
@@ -83,8 +85,8 @@ const CONTACT_POINTS_MAX: usize = 5;
 const AUDIT_LIMIT_DEFAULT: u64 = 100;
 const AUDIT_LIMIT_MAX: u64 = 10_000;
 const REQUEST_LIMIT: BodyLimit = BodyLimit {
-    bytes_max: 4096,
-    error_advice: "The body is {\"ttl\", \"uses\", \"role\", \"autoscale\"}, all optional.",
+    bytes_max: 8192,
+    error_advice: "The body is {\"ttl\", \"uses\", \"role\", \"autoscale\", \"apps\"}, all optional.",
 };
 
 /// A validated request for a join token.
@@ -95,6 +97,8 @@ struct JoinTokenOptions {
     /// 0: any number.
     uses_max: u32,
     role: JoinRole,
+    /// Separated by commas.
+    apps: String,
 }
 
 impl JoinTokenOptions {
@@ -104,13 +108,19 @@ impl JoinTokenOptions {
             ApiError::bad_request(format!("token request: {why}; {example}"))
         })?;
         let role = request.role.unwrap_or_default();
+        let apps = checked_apps(&request.apps)?.join(",");
+        if role != JoinRole::Agent && !apps.is_empty() {
+            return Err(ApiError::bad_request(
+                "`apps` is only for the role agent: a server acts for every application",
+            ));
+        }
         if request.autoscale == Some(true) {
             if role != JoinRole::Agent || request.ttl.is_some() || request.uses.is_some() {
                 let text = "`autoscale` is only for the role agent, and without `ttl` and `uses`: the token is valid until \
                             it is revoked, for any number of hosts";
                 return Err(ApiError::bad_request(text));
             }
-            return Ok(JoinTokenOptions { ttl: None, uses_max: 0, role });
+            return Ok(JoinTokenOptions { ttl: None, uses_max: 0, role, apps });
         }
         let ttl = match &request.ttl {
             Some(text) => parse_ttl(text)?,
@@ -124,7 +134,7 @@ impl JoinTokenOptions {
             let text = format!("`uses` is {uses_max}; a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes");
             return Err(ApiError::bad_request(text));
         }
-        Ok(JoinTokenOptions { ttl: Some(ttl), uses_max, role })
+        Ok(JoinTokenOptions { ttl: Some(ttl), uses_max, role, apps })
     }
 }
 
@@ -173,6 +183,7 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         id: token.id().bytes(),
         public_key: token::public_key(&token),
         role: to_state_role(options.role),
+        apps: &options.apps,
         uses_max: if options.uses_max == 0 { JOIN_TOKEN_USES_UNLIMITED } else { options.uses_max },
         created_ms,
         expires_ms,
@@ -308,6 +319,7 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
         created_at: rfc3339(token.created_ms),
         created_from: address_in_audit_origin(&token.client_address),
         expires_at: format_expiry(token.expires_ms),
+        apps: token.app_names().into_iter().map(str::to_owned).collect(),
         revoked_at: token.revoked.as_ref().map(|revoked| rfc3339(revoked.at_ms)),
     }
 }
@@ -374,21 +386,27 @@ mod tests {
     #[test]
     fn by_default_a_token_admits_one_voter_within_an_hour() {
         let options = |body: &str| JoinTokenOptions::parse(body.as_bytes());
-        let usual = JoinTokenOptions { ttl: Some(TOKEN_TTL_DEFAULT), uses_max: 1, role: JoinRole::Voter };
+        let usual =
+            JoinTokenOptions { ttl: Some(TOKEN_TTL_DEFAULT), uses_max: 1, role: JoinRole::Voter, apps: String::new() };
         for body in ["", " \n", "{}"] {
             assert_eq!(options(body).unwrap(), usual);
         }
         let other = options(r#"{"ttl":"24h","uses":1000,"role":"learner"}"#).unwrap();
         let ttl = Some(Duration::from_secs(86_400));
-        assert_eq!(other, JoinTokenOptions { ttl, uses_max: 1000, role: JoinRole::Learner });
+        assert_eq!(other, JoinTokenOptions { ttl, uses_max: 1000, role: JoinRole::Learner, apps: String::new() });
         for body in [r#"{"role":"agent"}"#, r#"{"role":"agent","uses":0}"#] {
             assert_eq!(
                 options(body).unwrap(),
-                JoinTokenOptions { ttl: Some(AGENT_TOKEN_TTL), uses_max: 0, role: JoinRole::Agent }
+                JoinTokenOptions {
+                    ttl: Some(AGENT_TOKEN_TTL),
+                    uses_max: 0,
+                    role: JoinRole::Agent,
+                    apps: String::new()
+                }
             );
         }
         let autoscaled = options(r#"{"role":"agent","autoscale":true}"#).unwrap();
-        assert_eq!(autoscaled, JoinTokenOptions { ttl: None, uses_max: 0, role: JoinRole::Agent });
+        assert_eq!(autoscaled, JoinTokenOptions { ttl: None, uses_max: 0, role: JoinRole::Agent, apps: String::new() });
         for ttl in ["1m", "60s", "720h", "1h30m"] {
             assert!(options(&format!(r#"{{"ttl":"{ttl}"}}"#)).is_ok(), "{ttl}");
         }
@@ -439,6 +457,7 @@ mod tests {
             id: *b"abcdefg2",
             public_key: [9; 32],
             role: StateRole::Learner,
+            apps: String::new(),
             uses_max: 2,
             created_ms: 1_000,
             expires_ms: 2_000,

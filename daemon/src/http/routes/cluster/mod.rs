@@ -4,6 +4,7 @@ mod condition;
 
 pub(crate) mod ca;
 pub(crate) mod compare;
+pub(crate) mod grants;
 pub(crate) mod init_or_join;
 mod invite;
 pub(crate) mod join_token;
