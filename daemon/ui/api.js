@@ -1,137 +1,51 @@
 /** Requests to the node that serves this page. All addresses are relative, because a proxy may add a path. */
 
-import { linked, setLinkedOutage } from './datacenter.js';
+import { linked } from './datacenter.js';
+import { freshness, setOutage } from './freshness.js';
+import { encodeName, nameOfBytes } from './name.js';
+import { endToken, session } from './token.js';
 
-/** The page at this path. Pages behind one proxy share the storage of the browser. */
-export const PLACE = `konsul ${new URL('.', location.href).pathname}`;
-
-/**
- * Texts in a storage of the browser. If the browser blocks it, or it is full, the page keeps them until it is loaded
- * again.
- *
- * @param {() => Storage} find
- */
-function texts(find) {
-  /** @type {Map<string, string>} */
-  const own = new Map();
-  return {
-    /** @param {string} name */
-    get(name) {
-      try {
-        return find().getItem(name) ?? own.get(name) ?? '';
-      } catch {
-        return own.get(name) ?? '';
-      }
-    },
-    /**
-     * @param {string} name
-     * @param {string} text empty: none
-     */
-    set(name, text) {
-      own.set(name, text);
-      try {
-        if (text) find().setItem(name, text);
-        else find().removeItem(name);
-      } catch {
-        // `own` has it.
-      }
-    },
-  };
-}
-export const ofTab = texts(() => sessionStorage);
-export const ofBrowser = texts(() => localStorage);
-
-const [token = '', cluster = '', since = '0'] = ofTab.get(PLACE).split(' ');
-
-/**
- * The token, with the mark of its cluster and the time of the sign-in.
- *
- * @type {{ token: string, cluster: string, since: number, outage: Outage | null, heard: number }}
- */
-export const session = { token, cluster, since: Number(since), outage: null, heard: Date.now() };
-
-/** Returns the outage of the datacenter that the view shows. */
-export const shownOutage = () => (linked.name && !session.outage?.silent ? linked.outage : session.outage);
-
-export const NOBODY = { token: '', cluster: '', since: 0 };
-
-/** @param {typeof NOBODY} next */
-export function store({ token, cluster, since }) {
-  Object.assign(session, { token, cluster, since });
-  ofTab.set(PLACE, token && `${token} ${cluster} ${since}`);
-}
-
-/** @type {Promise<AccessMode> | null} */
-let met = null;
-
-/**
- * Asks, without a token, for the mode of access control and the mark of the cluster.
- *
- * @param {boolean} isNew also if this node has already answered
- */
-export function meet(isNew = false) {
-  if (met && !isNew) return met;
-  const asked = send('acl/mode', {}, {}).then(({ data }) => /** @type {AccessMode} */ (data));
-  asked.catch(() => {
-    if (met === asked) met = null;
-  });
-  return (met = asked);
-}
+/** The limit of each request. A node that has lost its leader reports that itself after ten seconds. */
+const TIMEOUT_MS = 20_000;
 
 /** The API refused a request, or failed to run it. */
 export class Refusal extends Error {
   /**
    * @param {number} status
    * @param {string} text
-   * @param {string | null} missing the permission that the token lacks
    * @param {string | null} reason the value by which the page decides, such as `no-leader`
+   * @param {string | null} missing the permission that the token lacks
    */
-  constructor(status, text, missing, reason = null) {
+  constructor(status, text, reason = null, missing = null) {
     super(text);
     this.status = status;
-    this.missing = missing;
     this.reason = reason;
+    this.missing = missing;
   }
 }
 
-/** @param {Outage | null} outage */
-function setOutage(outage) {
-  const isNew = Boolean(outage) !== Boolean(session.outage) || outage?.silent !== session.outage?.silent;
-  session.outage = outage;
-  if (isNew) dispatchEvent(new Event('outage'));
-}
+/** Returns the error for a request without a response. */
+export const silence = () => new Refusal(504, 'this node has not responded', 'silent');
 
 /**
- * Learns from the headers of an answer whether the cluster has a leader.
+ * Returns whether a request has failed for a reason that may pass by itself.
  *
- * @param {Headers} headers
+ * @param {unknown} error
  */
-function learn(headers) {
-  const known = headers.get('X-Consul-KnownLeader');
-  if (known === 'false') {
-    const age = Number(headers.get('X-Consul-LastContact') ?? 0);
-    setOutage({ since: session.outage?.since ?? Date.now() - age, silent: false });
-  } else if (known === 'true' || session.outage?.silent) {
-    setOutage(null);
-  }
-  if (!session.outage) session.heard = Date.now();
-}
+export const isTransient = (error) => error instanceof Refusal && (error.status >= 500 || error.status === 429);
+
+/** @type {AccessMode | null} The last response of `meet`, until the connection is lost. */
+let met = null;
 
 /**
- * Learns from the answer to a request for the linked datacenter whether its data is current.
+ * Asks, without a token, for the mode of access control and the mark of the cluster.
  *
- * @param {Response} response
+ * @returns {Promise<AccessMode>}
  */
-function learnOfLinked({ status, headers }) {
-  if (headers.get('X-Consul-KnownLeader') === 'false') {
-    setLinkedOutage({ since: Date.now() - Number(headers.get('X-Consul-LastContact') ?? 0), silent: false });
-  } else if (status < 500) {
-    linked.heard = Date.now();
-    setLinkedOutage(null);
-  } else if (linked.heard) {
-    setLinkedOutage({ since: linked.heard, silent: false });
-  }
-}
+export const meet = async () => (met = (await send('acl/mode', {})).data);
+
+/** Without a leader, only a stale read is quick. So the first requests wait until it is known whether there is one. */
+export const firstContact = meet().catch(() => null);
 
 /**
  * Sends a request, with the token of the visitor. After a lost connection, a tunnel may lead to another cluster, which
@@ -141,66 +55,67 @@ function learnOfLinked({ status, headers }) {
  * @param {RequestOptions} options
  */
 export async function ask(path, options = {}) {
-  if (session.token && (await meet()).cluster_mark !== session.cluster) {
-    store(NOBODY);
-    dispatchEvent(new Event('stranger'));
-    throw new Refusal(403, 'This address now points to a different cluster.', null);
+  await firstContact;
+  const { token, cluster } = session;
+  if (token && (met ?? (await meet())).cluster_mark !== cluster) {
+    const ending = 'This address now points to a different cluster';
+    if (session.token === token) endToken(ending);
+    throw new Refusal(403, ending);
   }
-  return send(path, options, session.token ? { 'X-Consul-Token': session.token } : {});
+  return send(path, { ...options, token });
 }
 
 /**
- * Sends a change that can be undone later. If the history cannot keep the old values, the visitor decides.
+ * Sends a request as it is, and learns from its outcome whether the node and its leader are there.
  *
- * @param {string} path with parameters
- * @param {RequestOptions} options
- */
-export async function askUndoable(path, options) {
-  try {
-    return await ask(`${path}&undoable`, options);
-  } catch (error) {
-    if (!(error instanceof Refusal) || error.reason !== 'not-undoable') throw error;
-    const why = /could not be undone: ([^;]*)/.exec(error.message)?.[1] ?? error.message;
-    if (confirm(`This cannot be undone: ${why}. Continue anyway?`)) return ask(path, options);
-    throw new Refusal(409, 'you cancelled the change.', null);
-  }
-}
-
-/**
  * @param {string} path
  * @param {RequestOptions} options
- * @param {Record<string, string>} headers
  * @returns {Promise<Answer<any>>}
  */
-async function send(path, { method = 'GET', body, signal, isLinked }, headers) {
+export async function send(path, { method = 'GET', body, signal, token, isLinked }) {
+  const timeout = AbortSignal.timeout(TIMEOUT_MS);
   let response;
+  let text;
   try {
-    response = await fetch(`../v1/${path}`, { method, body, signal, headers, cache: 'no-store' });
+    response = await fetch(`../v1/${path}`, {
+      method,
+      body,
+      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
+      headers: token ? { 'X-Consul-Token': token } : {},
+      cache: 'no-store',
+    });
+    text = await response.text();
   } catch (error) {
-    if (!signal?.aborted) {
-      met = null;
-      setOutage({ since: session.outage?.since ?? session.heard, silent: true });
-    }
-    throw error;
+    if (signal?.aborted) throw error;
+    met = null;
+    setOutage('cluster', { cause: 'silent', since: freshness.refreshedAt });
+    throw silence();
   }
-  if (isLinked) learnOfLinked(response);
-  else learn(response.headers);
-  const text = await response.text();
-  const index = Number(response.headers.get('X-Consul-Index') ?? 0);
-  const filtered = response.headers.get('X-Consul-Results-Filtered-By-ACLs') === 'true';
-  if (response.status === 404 && method === 'GET' && path.startsWith('kv/')) return { data: null, index, filtered };
-  if (!response.ok) throw refusalOf(response, text);
-  return { data: parse(text), index, filtered };
+  const { status, headers } = response;
+  const outage = outageIn(headers, isLinked);
+  if (!isLinked && (outage || headers.has('X-Consul-KnownLeader'))) setOutage('cluster', outage);
+  else if (freshness.cluster?.cause === 'silent') setOutage('cluster', null);
+  // A proxy reports a node that has gone, and the next one may belong to another cluster.
+  if (status === 502 || status === 504) met = null;
+  const index = Number(headers.get('X-Consul-Index') ?? 0);
+  const answer = { index, headers, outage, filtered: headers.get('X-Consul-Results-Filtered-By-ACLs') === 'true' };
+  if (status === 404 && method === 'GET' && index && path.startsWith('kv')) return { ...answer, data: null };
+  if (response.ok) return { ...answer, data: parse(text) };
+  const message = headers.get('Content-Type')?.startsWith('text/html') ? '' : messageOf(text);
+  const [reason, missing] = ['Reason', 'Missing'].map((name) => headers.get(`X-Konsul-${name}`));
+  throw new Refusal(status, message || `status ${status}`, reason, missing);
 }
 
 /**
- * @param {Response} response
- * @param {string} body
+ * @param {Headers} headers
+ * @param {boolean} [isLinked]
+ * @returns {Outage | null}
  */
-function refusalOf({ status, headers }, body) {
-  const message = messageOf(body);
-  const reason = headers.get('X-Konsul-Reason');
-  return new Refusal(status, message, headers.get('X-Konsul-Missing'), reason);
+function outageIn(headers, isLinked) {
+  if (headers.get('X-Konsul-Reason') === 'agent-cut-off') return { cause: 'cut-off', since: freshness.refreshedAt };
+  if (headers.get('X-Consul-KnownLeader') !== 'false') return null;
+  const since = Date.now() - Number(headers.get('X-Consul-LastContact') ?? 0);
+  return { cause: isLinked ? 'link' : 'no-leader', since };
 }
 
 /** @param {string} text */
@@ -208,7 +123,7 @@ function messageOf(text) {
   try {
     return JSON.parse(text).error ?? text;
   } catch {
-    return text;
+    return text.trim();
   }
 }
 
@@ -218,13 +133,17 @@ function messageOf(text) {
  *
  * @param {string} text
  */
-const parse = (text) => (text ? JSON.parse(text.replace(/"([Ff]lags)":(\d+)/g, '"$1":"$2"')) : null);
+function parse(text) {
+  try {
+    const exact = text.replace(/"([Ff]lags)":(\d+)/g, '"$1":"$2"');
+    return text ? JSON.parse(exact, text.includes('"key_base64":') ? withExactKey : undefined) : null;
+  } catch {
+    throw new Refusal(502, 'the response is not JSON; a proxy may have replaced it');
+  }
+}
 
-/** Finds out whether this node knows a leader. Only the headers of the response matter. */
-export const probe = () => send('acl/mode', {}, {}).catch(() => {});
-
-/** Without a leader, only a stale read is quick. So the first read waits until it is known whether there is one. */
-const firstContact = meet().catch(() => {});
+/** @type {(name: string, value: any) => any} */
+const withExactKey = (_, value) => (value?.key_base64 ? { ...value, key: nameOfBytes(atob(value.key_base64)) } : value);
 
 /**
  * Reads in the datacenter of the view, and accepts the state of this node if the cluster has no leader.
@@ -243,11 +162,11 @@ export async function read(path, signal, waiting = '') {
     return ask(`${stale}&${parameters}`, { signal, isLinked: true });
   }
   await firstContact;
-  if (session.outage) return ask(stale, { signal });
+  if (freshness.cluster) return ask(stale, { signal });
   try {
     return await ask(waiting ? `${path}${separator}${waiting}` : path, { signal });
   } catch (error) {
-    if (error instanceof Refusal && error.status >= 500) return ask(stale, { signal });
+    if (error instanceof Refusal && error.reason === 'no-leader') return ask(stale, { signal });
     throw error;
   }
 }
@@ -263,7 +182,17 @@ const UNSTABLE = /^\/|\/\/|(^|\/)\.\.?(\/|$)/;
  * @param {string} parameters
  */
 export function keyPath(route, key, parameters = '') {
-  const encoded = encodeURIComponent(key);
+  const encoded = encodeName(key);
   const path = UNSTABLE.test(key) ? encoded : encoded.replaceAll('%2F', '/');
-  return `${route}/${path}?literal${parameters && `&${parameters}`}`;
+  // A browser resolves a part that has only dots, even encoded ones. The node decodes the slash before it routes.
+  const slash = /^\.\.?$/.test(key) ? '%2F' : '/';
+  return `${route}${slash}${path}?literal${parameters && `&${parameters}`}`;
 }
+
+/**
+ * Reads a key from the leader.
+ *
+ * @param {string} key
+ * @returns {Promise<KeyValue | null>}
+ */
+export const currentEntry = async (key) => (await ask(keyPath('kv', key, 'consistent'))).data?.[0] ?? null;

@@ -1,26 +1,30 @@
 /** The frame of the page: finds the view of an address, and shows who the visitor is and how old the data is. */
 
-import { access } from './access.js';
-import { Refusal, ask, probe, session } from './api.js';
+import { access, tokenEnded } from './access.js';
+import { ask } from './api.js';
 import { backups } from './backups.js';
 import { changes } from './changes.js';
-import { LINKED_VIEWS, chooseDatacenter, linked } from './datacenter.js';
+import { LINKED_VIEWS, linked } from './datacenter.js';
 import { remove } from './delete.js';
-import { address, find, h, link, linkPolicyNote, say, title, update } from './dom.js';
+import { address, find, h, leaveView, link, unsay, update } from './dom.js';
 import { edit } from './edit.js';
 import { host } from './host.js';
 import { hosts } from './hosts.js';
 import { instance } from './instance.js';
 import { key } from './key.js';
-import { OUTAGE_PAUSE_MS } from './live.js';
+import { POLL_MS, pause } from './live.js';
 import { showMenu } from './menu.js';
-import { nextStep, overview } from './overview.js';
+import { decodeName } from './name.js';
+import { failure, guardWrites, showOutage } from './outage.js';
+import { overview } from './overview.js';
 import { keysOf } from './prefix.js';
+import { coverAllBut } from './secret.js';
 import { service } from './service.js';
 import { services } from './services.js';
 import { sessions } from './sessions.js';
-import { UNNAMED, may, renew, signInOffer, signOut, tokenName, who } from './sign_in.js';
-import { clock } from './time.js';
+import { settings } from './settings.js';
+import { UNNAMED, renew, tokenName, who } from './sign_in.js';
+import { session, signOut } from './token.js';
 import { tokens } from './tokens.js';
 
 /** @type {Record<string, (view: View, name: string) => unknown>} */
@@ -29,12 +33,13 @@ const VIEWS = {
   services: (view, name) => (name ? service(view, name) : services(view)),
   instance,
   hosts: (view, name) => (name ? host(view, name) : hosts(view)),
-  keys: (view, name) => (name && !name.endsWith('/') ? key(view, name) : keysOf(view, name)),
+  keys: (view, name) => (view.isPrefix ? keysOf(view, name) : key(view, name)),
   edit,
   delete: remove,
   changes,
   sessions,
   backups,
+  settings,
   access,
   tokens,
 };
@@ -52,11 +57,7 @@ function place() {
   const [path, parameters] = location.hash.split('?');
   const [, view, name] = /^#?\/?([^/]*)\/?(.*)$/s.exec(path) ?? ['', '', ''];
   const query = new URLSearchParams(parameters);
-  try {
-    return { view: Object.hasOwn(VIEWS, view) ? view : '', name: decodeURIComponent(name), query };
-  } catch {
-    return { view: '', name: '', query };
-  }
+  return { view: Object.hasOwn(VIEWS, view) ? view : '', name: decodeName(name), query };
 }
 
 /** @param {string} text */
@@ -73,7 +74,9 @@ function open() {
   const { signal } = current;
   const { view: own, name, query } = place();
   const chosen = LINKED_VIEWS.includes(own) ? (query.get('dc') ?? '') : '';
-  chooseDatacenter(chosen === datacenters[0] ? '' : chosen);
+  linked.name = chosen === datacenters[0] ? '' : chosen;
+  coverAllBut(name);
+  showOutage();
   showMenu(PARENTS[own] ?? own);
   showDatacenters();
 
@@ -84,6 +87,9 @@ function open() {
   const view = {
     signal,
     query,
+    isPrefix: name === '' || (name.endsWith('/') && !query.has('key')),
+    redraw: ignore,
+    again: ignore,
     at: (parameters) => {
       const next = new URLSearchParams(view.query);
       for (const [key, value] of Object.entries(parameters)) value ? next.set(key, value) : next.delete(key);
@@ -103,7 +109,7 @@ function open() {
       update(main, children);
       const heading = main.querySelector('h1');
       setTitle(heading?.textContent ?? '');
-      guard();
+      guardWrites();
       if (!isDrawn && !isFirst) {
         heading?.focus({ preventScroll: true });
         scrollTo(0, history.state ?? 0);
@@ -114,79 +120,11 @@ function open() {
       isDrawn = true;
       isFirst = false;
     },
-    fail: (error) => view.show(...failure(error)),
+    fail: (error) => view.show(failure(error)),
   };
   Promise.resolve()
-    .then(() => VIEWS[own](view, name))
+    .then(() => (session.ending ? tokenEnded(view) : VIEWS[own](view, name)))
     .catch((error) => signal.aborted || view.fail(error));
-}
-
-/**
- * @param {unknown} error
- * @returns {Child[]}
- */
-function failure(error) {
-  if (!(error instanceof Refusal)) {
-    const isSilent = error instanceof TypeError && session.outage?.silent;
-    if (isSilent) return [title('This node is not responding'), h('p', {}, 'Retrying every 2 seconds.')];
-    return [title('Unexpected error in the web UI'), h('pre', {}, String(error))];
-  }
-  const toSignIn = signInOffer();
-  if (error.reason === 'unknown-token') {
-    return [title('Your token is unknown or has expired'), toSignIn];
-  }
-  if (error.status === 403) {
-    const missing = error.missing && h('p', {}, 'Required permission: ', h('code', {}, error.missing), '.');
-    return [title('Permission denied'), missing, linkPolicyNote(), toSignIn];
-  }
-  if (linked.name && error.status >= 500) {
-    const step = nextStep('', 'sudo konsulctl cluster links', 'link-down.md');
-    return [title(`${linked.name} cannot be reached`), h('p', {}, error.message), step];
-  }
-  const isCutOff = error.reason === 'agent-cut-off';
-  return [
-    title('The request failed'),
-    h('p', {}, error.message || `Status ${error.status}`),
-    (error.reason === 'no-leader' || isCutOff) && nextStep('start the servers that are down', '', 'no-leader.md'),
-    isCutOff && nextStep('if they are running, check the connection from this host', '', 'agent-silent.md'),
-  ];
-}
-
-/** Disables what writes while the cluster takes no changes. */
-function guard() {
-  for (const button of document.querySelectorAll('[data-writes]')) {
-    button.toggleAttribute('disabled', session.outage !== null);
-  }
-}
-
-/** Says since when the data is old. */
-async function showOutage() {
-  guard();
-  const { outage } = session;
-  const line = find('#outage');
-  if (linked.name && !outage?.silent) {
-    const since =
-      linked.outage && h('strong', {}, `Showing data of ${linked.name} as of ${clock(linked.outage.since)}.`);
-    return line.replaceChildren(...(since ? [h('p', {}, since, ' It has no leader, or the link to it is down.')] : []));
-  }
-  if (!outage) {
-    line.replaceChildren();
-    await renew();
-    return showIdentity();
-  }
-  const at = clock(outage.since);
-  if (outage.silent) {
-    const text = ' Showing its data from that time. Retrying every 2 seconds.';
-    return line.replaceChildren(h('p', {}, h('strong', {}, `This node has not responded since ${at}.`), text));
-  }
-  const tell = (/** @type {string} */ node) =>
-    line.replaceChildren(
-      h('p', {}, h('strong', {}, `Showing data from ${node} as of ${at}.`), ' Changes are disabled.'),
-    );
-  tell('this node');
-  if (!(await may('operator', 'read'))) return;
-  const { data } = await ask('cluster/status');
-  if (session.outage?.since === outage.since) tell(data.node.name);
 }
 
 /** Shows who the visitor is, and the name of the cluster. */
@@ -232,17 +170,22 @@ function showDatacenters() {
  * @param {string} chosen
  */
 function switchDatacenter(chosen) {
-  const { view, name } = place();
+  const { view, name, query } = place();
   const section = PARENTS[view] ?? view;
   const target = LINKED_VIEWS.includes(section) ? section : 'services';
   const keepsName = target === section && target !== 'hosts';
-  location.hash = address(target, keepsName ? name : '', { dc: chosen === datacenters[0] ? '' : chosen });
+  location.hash = address(target, keepsName ? name : '', {
+    dc: chosen === datacenters[0] ? '' : chosen,
+    key: query.get('key') ?? '',
+  });
 }
 
-/** Notices the end of an outage, also in views that send no requests. */
-async function watchOutage() {
-  if (session.outage && !document.hidden) await probe();
-  setTimeout(watchOutage, OUTAGE_PAUSE_MS);
+/** Follows the token and the mode of access control. A hidden tab asks nothing. */
+async function watchIdentity() {
+  for (;;) {
+    await pause(POLL_MS);
+    if (!document.hidden) await renew();
+  }
 }
 
 /** Without an answer, the views themselves show what is wrong. */
@@ -250,25 +193,32 @@ const ignore = () => {};
 
 // "Back" returns to the place that the visitor has left.
 addEventListener('click', () => history.replaceState(scrollY, ''), true);
-document.addEventListener('visibilitychange', () => setTitle(answer));
+document.addEventListener('visibilitychange', () => {
+  setTitle(answer);
+  if (!document.hidden) renew();
+});
 find('.skip').onclick = (event) => {
   event.preventDefault();
   find('main').focus();
 };
 find('#datacenter').onchange = ({ target }) => switchDatacenter(/** @type {HTMLSelectElement} */ (target).value);
 addEventListener('hashchange', () => {
-  renew().catch(ignore);
   readDatacenters().catch(ignore);
-  const said = find('#said');
-  if (said.dataset.seen !== undefined) say();
-  else said.dataset.seen = '';
+  leaveView();
   open();
 });
-addEventListener('outage', () => void showOutage().catch(ignore));
+addEventListener('outage', showOutage);
 addEventListener('identity', () => {
   showIdentity().catch(ignore);
   open();
 });
+// Nothing that the previous token has read stays on the screen.
+addEventListener('token', () => {
+  find('main').replaceChildren();
+  find('.you').replaceChildren();
+  coverAllBut('');
+  unsay();
+});
 showIdentity().catch(ignore);
-watchOutage();
+watchIdentity();
 open();

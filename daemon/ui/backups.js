@@ -1,16 +1,17 @@
 /** The last backup with its test, where backups are, and what they can restore. */
 
 import { command, facts, h, state, title } from './dom.js';
+import { shownOutage } from './freshness.js';
 import { live } from './live.js';
-import { allProblems, capital, problemTable } from './overview.js';
-import { when } from './time.js';
+import { allProblems, problemTable } from './overview.js';
+import { exactClock, when } from './time.js';
 import { size } from './value.js';
 
 /** @param {BackupDone | null | undefined} done */
 const described = (done) =>
   done
     ? [
-        when(Date.parse(done.time)),
+        when(Date.parse(done.time), exactClock),
         done.node && ` on ${done.node}`,
         `, ${size(done.bytes)}, up to log index ${done.index}`,
       ]
@@ -31,36 +32,55 @@ const encryption = (destination) =>
 /** @param {Backups} backups */
 function period({ restorable, failures = [] }) {
   if (!restorable) return 'not checked yet';
-  const [from, until] = [restorable.from, restorable.until].map((time) => when(Date.parse(time)));
-  const span = restorable.from === restorable.until ? ['only ', from] : ['from ', from, ' to ', until];
+  // Both ends are rounded inward, so that a restore to either of them works.
+  const last = Date.parse(restorable.until);
+  const first = Math.ceil(Date.parse(restorable.from) / 1_000) * 1_000;
+  const [from, until] = [first, last].map((time) => when(time, exactClock));
+  const span = first >= last ? ['only ', from] : ['from ', from, ' to ', until];
   const isInDoubt = failures.some(({ kind }) => kind !== 'settings');
   return isInDoubt ? [state('unknown', 'Unknown'), ' Before the failure: ', span] : [span, ', as last tested'];
 }
 
+/**
+ * Says whether the servers see the same backups in a directory.
+ *
+ * @param {Backups} backups
+ * @param {BackupDestination} destination
+ */
+function sharing({ servers = [], shared_directory, saved_by_host = [] }, { location }) {
+  if (location.startsWith('s3://') || servers.length < 2) return '';
+  const isOnShare = saved_by_host.some((backup) => backup.location === location && !backup.on_local_disk);
+  return shared_directory === location && isOnShare ? 'yes' : 'no: each server has only its own backups there';
+}
+
 /** @param {View} view */
 export function backups(view) {
-  live(
-    view,
-    () => 'cluster/backup',
-    async (/** @type {Backups} */ data) => {
-      const { saved, verified, on_shelf, destination = (on_shelf ?? saved)?.destination } = data;
-      const problems = (await allProblems(view.signal)).filter(({ kind }) => kind === 'backup');
-      view.show(
-        title(problems.length ? capital(problems[0].text) : answer(data)),
-        facts(
-          ['Destination', destination ? h('span.mono', {}, destination.location) : 'none reported'],
-          !!destination && ['Encryption', encryption(destination)],
-          ['Point-in-time recovery range', period(data)],
-          ['Last backup', described(saved)],
-          !!on_shelf && on_shelf.index !== saved?.index && ['Last backup at the destination', described(on_shelf)],
-          ['Last restore test', described(verified)],
-        ),
-        problems.length > 0 && problemTable('Backup problems', problems),
-        h('h2', {}, 'Back up now'),
-        h('p', {}, 'On a server, this takes a backup and tests that it can be restored:'),
-        command('sudo konsulctl snapshot backup'),
-        h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: backups fail or are overdue')),
-      );
-    },
-  );
+  /** @param {Reader} reader */
+  async function load(reader) {
+    const [{ data }, problems] = await Promise.all([reader.get('cluster/backup'), allProblems(reader)]);
+    return { data: /** @type {Backups} */ (data), problems: problems.filter(({ kind }) => kind === 'backup') };
+  }
+
+  return live(view, load, ({ data, problems }) => {
+    const { saved, verified, on_shelf, destination = (on_shelf ?? saved)?.destination } = data;
+    const shared = destination && sharing(data, destination);
+    const known = problems.length ? `Problem: ${problems[0].text}` : answer(data);
+    return [
+      title(shownOutage() ? 'The state of the backups is unknown' : known),
+      facts(
+        ['Destination', destination ? h('span.mono', {}, destination.location) : 'none reported'],
+        !!shared && ['Shared', shared],
+        !!destination && ['Encryption', encryption(destination)],
+        ['Point-in-time recovery range', period(data)],
+        ['Last backup', described(saved)],
+        !!on_shelf && on_shelf.index !== saved?.index && ['Last backup at the destination', described(on_shelf)],
+        ['Last successful restore test', described(verified)],
+      ),
+      problems.length > 0 && problemTable('Backup problems', problems),
+      h('h2', {}, 'Back up now'),
+      h('p', {}, 'On a server, this takes a backup and tests that it can be restored:'),
+      command('sudo konsulctl snapshot backup'),
+      h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: backups fail or are overdue')),
+    ];
+  });
 }

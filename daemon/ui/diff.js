@@ -69,11 +69,13 @@ export function diff(before, after, about) {
     if (kind !== 'same') isNear.fill(true, Math.max(0, at - BESIDE), at + BESIDE + 1);
   }
   const shown = lines.flatMap(([kind, line], at) => {
-    if (isNear[at]) return [h(`span.${kind}`, {}, h(tags[kind], {}, line))];
+    // Lines that differ only in their endings would look the same.
+    const text = kind === 'same' ? line : line.replaceAll('\r', '␍');
+    if (isNear[at]) return [h(`span.${kind}`, {}, h(tags[kind], {}, text))];
     if (at > 0 && !isNear[at - 1]) return [];
     const end = isNear.indexOf(true, at);
     const count = (end < 0 ? lines.length : end) - at;
     return [h('span.gap', {}, `${plural(count, 'unchanged line')}`)];
   });
-  return h('pre.diff', { tabindex: 0, role: 'region', 'aria-label': about }, ...shown);
+  return h('pre.diff', { tabindex: 0, role: 'region', 'aria-label': about }, shown);
 }

@@ -1,6 +1,8 @@
 /** Elements. Text is always text, so nothing that a client stored can become markup. */
 
 import { LINKED_VIEWS, linked } from './datacenter.js';
+import { shownOutage } from './freshness.js';
+import { encodeName, exactPart, printable } from './name.js';
 
 /** Listeners are properties of their elements, so that `update` can replace them. */
 const LISTENERS = /** @type {const} */ (['onclick', 'oninput', 'onsubmit']);
@@ -9,7 +11,11 @@ const LISTENERS = /** @type {const} */ (['onclick', 'oninput', 'onsubmit']);
  * @param {Child[]} children
  * @returns {(Node | string)[]}
  */
-const flat = (children) => /** @type {any[]} */ (children).flat(Infinity).filter((child) => (child ?? false) !== false);
+const flat = (children) =>
+  /** @type {any[]} */ (children)
+    .flat(Infinity)
+    .filter((child) => (child ?? false) !== false)
+    .map((child) => (typeof child === 'string' ? printable(child) : child));
 
 /**
  * Makes an element.
@@ -27,7 +33,7 @@ export function h(name, attributes = {}, ...children) {
     else if (value === true) made.setAttribute(key, '');
     else if (value !== false && value !== null && value !== undefined) made.setAttribute(key, String(value));
   }
-  made.append(...flat(children));
+  for (const child of flat(children)) made.append(child);
   return made;
 }
 
@@ -110,7 +116,7 @@ export const title = (...text) => h('h1', { tabindex: -1 }, ...text);
 export function address(view, name = '', parameters = {}) {
   const all = Object.entries({ dc: LINKED_VIEWS.includes(view) ? linked.name : '', ...parameters });
   const query = new URLSearchParams(all.filter(([, value]) => value));
-  return `#/${view}/${encodeURIComponent(name).replaceAll('%2F', '/')}${query.size ? `?${query}` : ''}`;
+  return `#/${view}/${encodeName(name).replaceAll('%2F', '/')}${query.size ? `?${query}` : ''}`;
 }
 
 /**
@@ -121,12 +127,43 @@ export function address(view, name = '', parameters = {}) {
 export const link = (view, name, ...text) => h('a', { href: address(view, name) }, ...(text.length ? text : [name]));
 
 /**
- * A state is always an icon and a word, never a colour alone.
+ * The address of a view of one key. A name that ends in a slash would otherwise stand for its prefix.
+ *
+ * @param {string} view
+ * @param {string} key
+ */
+export const keyAddress = (view, key) => address(view, key, { key: key.endsWith('/') ? 'yes' : '' });
+
+/**
+ * @param {string} key
+ * @param {string} text
+ */
+export const keyLink = (key, text = key) => h('a', { href: keyAddress('keys', key) }, visible(text));
+
+/**
+ * Links to a key whose raw bytes a route may have replaced. Its prefix then lists it by its exact name.
+ *
+ * @param {string} key
+ * @param {string} text
+ */
+export const roughKeyLink = (key, text = key) =>
+  exactPart(key) === key ? keyLink(key, text) : link('keys', exactPart(key), text);
+
+/**
+ * Puts a name that has only white space in quotes.
+ *
+ * @param {string} name
+ */
+export const visible = (name) => (name.trim() ? name : JSON.stringify(name));
+
+/**
+ * A state is always an icon and a word, never a colour alone. Good news that is out of date is no news.
  *
  * @param {StateKind} kind
  * @param {string} word
  */
-export const state = (kind, word) => h(`span.state.${kind}`, {}, word);
+export const state = (kind, word) =>
+  kind === 'good' && shownOutage() ? h('span.state.unknown', {}, 'Unknown') : h(`span.state.${kind}`, {}, word);
 
 /**
  * @param {string} text
@@ -137,7 +174,8 @@ export const button = (text, onclick, kind = '') =>
   h(kind ? `button.${kind}` : 'button', { type: 'button', onclick }, text);
 
 /**
- * A button that changes something, or leads to a change. It is disabled while the cluster takes no changes.
+ * A button that changes something, or leads to a change. It is disabled while the cluster takes no changes, and ignores
+ * the second half of a double click.
  *
  * @param {string} text
  * @param {() => unknown} onclick
@@ -145,6 +183,7 @@ export const button = (text, onclick, kind = '') =>
  */
 export function writes(text, onclick, kind = '') {
   const made = button(text, onclick, kind);
+  made.onclick = ({ detail }) => void (detail < 2 && onclick());
   made.dataset.writes = '';
   return made;
 }
@@ -185,10 +224,9 @@ export const COLLATOR = new Intl.Collator('en', { numeric: true });
  *
  * @template T
  * @param {View} view
- * @param {() => unknown} draw
  * @param {Record<string, (item: T) => string | number>} values by the title of a column; numbers are whole and not negative
  */
-export function sorter(view, draw, values) {
+export function sorter(view, values) {
   const chosen = () => view.query.get('sort') ?? '';
   return {
     /** @param {T[]} items */
@@ -205,7 +243,7 @@ export function sorter(view, draw, values) {
       const direction = chosen() === column ? 'ascending' : chosen() === `-${column}` && 'descending';
       const choose = () => {
         view.keep({ sort: direction === 'ascending' ? `-${column}` : direction ? '' : column });
-        draw();
+        view.redraw();
       };
       return h(tag, { scope: 'col', 'aria-sort': direction }, button(column, choose));
     },
@@ -248,7 +286,7 @@ export const facts = (...rows) =>
  * @param {string} label
  * @param {() => unknown} draw
  */
-export function searchField(view, label, draw) {
+export function searchField(view, label, draw = () => view.redraw()) {
   const typed = () => view.query.get('find') ?? '';
   const oninput = (/** @type {Event} */ event) => {
     view.keep({ find: /** @type {HTMLInputElement} */ (event.target).value.trim() });
@@ -316,6 +354,29 @@ export const unseen = (what, permission) => [
   linkPolicyNote(),
 ];
 
+/**
+ * Says that a list lacks entries which the visitor may not see.
+ *
+ * @param {string} what
+ * @param {string} permission
+ */
+export const partial = (what, permission) =>
+  h('p.quiet', {}, `This page lacks the ${what} that you may not see. They need `, h('code', {}, permission), '.');
+
+/**
+ * Filters a list by the parameter `status` of the address, which Consul's bookmarks have.
+ *
+ * @param {View} view
+ */
+export function statusFilter(view) {
+  const wanted = view.query.get('status')?.split(',');
+  const all = h('a', { href: view.at({ status: '' }) }, 'Show every status');
+  return {
+    note: wanted && h('p.quiet', {}, `Only with the status ${wanted.join(' or ')}. `, all),
+    fits: (/** @type {string} */ status) => wanted?.includes(status) ?? true,
+  };
+}
+
 /** Names the second place at which a permission in a linked datacenter may be missing. */
 export const linkPolicyNote = () =>
   linked.name !== '' &&
@@ -328,28 +389,47 @@ export const linkPolicyNote = () =>
   );
 
 /**
- * Announces a result. It stays for the next view.
+ * Announces the progress or the result of an action. It stays until the visitor leaves the view.
  *
+ * @param {'good' | 'bad' | 'unknown'} kind
  * @param {...Child} children
  */
-export function say(...children) {
+export function say(kind, ...children) {
   const said = find('#said');
-  said.replaceChildren(...(children.length ? [h('p', {}, ...children)] : []));
-  delete said.dataset.seen;
+  said.className = `notice ${kind}`;
+  said.replaceChildren(h('p', {}, ...children));
+  said.scrollIntoView({ block: 'nearest' });
 }
 
-/** The place for the message of a form. */
-export const complaint = () => h('p', { role: 'alert' });
+export const unsay = () => find('#said').replaceChildren();
+
+/** Whether the next change of the view is part of the action that was announced last. */
+let isFollowingUp = false;
 
 /**
- * Shows why a form does not work.
+ * Opens the view that shows the result of an action, unless the visitor has already left.
  *
- * @param {string} text
+ * @param {View} view
+ * @param {string} next its address
  */
-export function complain(text) {
-  const place = document.querySelector('main [role=alert]');
-  if (place) place.textContent = text;
+export function followUp(view, next) {
+  if (view.signal.aborted) return;
+  isFollowingUp = true;
+  location.hash = next;
 }
+
+/** Removes an announcement that concerns the view before. That of a write in progress stays. */
+export function leaveView() {
+  if (!isFollowingUp && !find('#said').matches('.unknown')) unsay();
+  isFollowingUp = false;
+}
+
+/**
+ * Says why a form does not work.
+ *
+ * @param {Child} message
+ */
+export const complaint = (message) => h('p', { role: 'alert' }, message || null);
 
 /**
  * @param {number} count

@@ -1,97 +1,218 @@
-/** Edits a key, or creates one. If somebody else was faster, both values are shown, and nothing is lost. */
+/** Edits a key, or creates one. If another client changes it meanwhile, that change stays in sight until it is resolved. */
 
-import { PLACE, Refusal, ask, askUndoable, keyPath, ofTab, read } from './api.js';
+import { ask, currentEntry, keyPath } from './api.js';
 import { diff } from './diff.js';
-import { address, button, complain, complaint, crumbs, h, say, title, writes } from './dom.js';
+import { address, button, complaint, crumbs, followUp, h, keyAddress, keyLink, title, writes } from './dom.js';
+import { live } from './live.js';
+import { lastPart } from './name.js';
+import { cover, isCovered, reveal } from './secret.js';
+import { may, signInOffer } from './sign_in.js';
+import { PLACE, ofTab } from './token.js';
 import { by, text } from './value.js';
+import { changeKeys, write } from './write.js';
 
 /**
  * A text that is not saved yet. It outlives other views, a reload, and the end of the token.
  *
  * @typedef {object} Draft
- * @property {string} key empty: the visitor types it
- * @property {string} name the typed name of a new key
- * @property {KeyValue | null} base the value that the visitor knows
+ * @property {string} name the key, which the visitor types if it is new
+ * @property {KeyValue | null} base the value that the visitor has begun with
  * @property {string} value
  */
+
+/**
+ * @param {string} name
+ * @param {boolean} isPrefix
+ */
+const placeOfDraft = (name, isPrefix) => `${PLACE} ${isPrefix ? 'new key in' : 'draft'} ${name}`;
+
+/** @param {string} key */
+export const hasDraft = (key) => ofTab.get(placeOfDraft(key, false)) !== '';
 
 /**
  * @param {View} view
  * @param {string} name a key, or the prefix of a new one
  */
-export async function edit(view, name) {
-  const place = `${PLACE} draft ${name}`;
-  const kept = ofTab.get(place);
-  if (kept) return form(view, place, JSON.parse(kept), true);
-  const isNew = name === '' || name.endsWith('/');
-  const base = isNew ? null : await current(name, view.signal);
-  const value = text(base?.Value ?? '');
-  // A text field changes every line end to \n, so the original ones can only return if they are all equal.
-  const isMixed = value?.includes('\r') && /[\r\n]/.test(value.replaceAll('\r\n', ''));
-  if (value === null || isMixed) {
-    const command = h('code', {}, 'konsulctl kv put');
-    const why = isMixed ? 'Editing here would change the line endings' : 'This value is not text';
-    view.show(crumbs(name), title(why), h('p', {}, 'Write the value with ', command, '.'));
-    return;
+export function edit(view, name) {
+  const isNew = view.isPrefix;
+  const place = placeOfDraft(name, isNew);
+  /** @type {Draft | null} Until the visitor types, the form follows the stored value. */
+  let draft = JSON.parse(ofTab.get(place) || 'null');
+  let isRestored = draft !== null;
+  /** The key that the restored draft is for. Only a token that may write it, and so read it, gets to see the draft. */
+  const keptName = draft?.name;
+  /** @type {Child} */
+  let message = '';
+  let isSaving = false;
+
+  /** @param {Reader} reader */
+  async function load({ watch, get }) {
+    if (!(await may('key', 'write', name))) return null;
+    if (isRestored && keptName !== name && !(await may('key', 'write', keptName))) {
+      draft = null;
+      isRestored = false;
+    }
+    if (isNew) return { entry: null, past: null };
+    const { data } = await watch(keyPath('kv', name));
+    const past = /** @type {KeyHistory} */ ((await get(keyPath('cluster/history', name))).data);
+    return { entry: /** @type {KeyValue | null} */ (data?.[0] ?? null), past };
   }
-  form(view, place, { key: isNew ? '' : name, name, base, value });
+
+  function discard() {
+    ofTab.set(place, '');
+    location.hash = isNew ? address('keys', name) : keyAddress('keys', name);
+  }
+
+  /**
+   * @param {Draft} mine
+   * @param {KeyValue | null} replaced the value that the visitor agrees to replace
+   */
+  async function save({ name: key, base, value }, replaced) {
+    message = '';
+    if (isNew) message = await objection(key, name).catch((error) => `Not saved: ${error.message}`);
+    view.redraw();
+    if (message) return;
+    if (isNew && key.endsWith('/') && !confirm('This name ends in /, like a prefix. Create such a key anyway?')) return;
+    const breaks = isObject(text(base?.Value) ?? '') && !isObject(value);
+    if (breaks && !confirm('The value is no longer valid JSON. Save anyway?')) return;
+    const path = keyPath('kv', key, `cas=${replaced?.ModifyIndex ?? 0}&flags=${replaced?.Flags ?? 0}`);
+    isSaving = true;
+    const isSaved = await write({
+      progress: `Saving “${key}”`,
+      done: () => `“${key}” saved.`,
+      failed: 'Not saved',
+      send: async () => {
+        // Where no history is kept, the API refuses changes that have to be undoable.
+        const { enabled } = (await ask(keyPath('cluster/history', key, 'stale'))).data;
+        return changeKeys(path, { method: 'PUT', body: value }, enabled);
+      },
+      isDone: async () => holds(await currentEntry(key), value),
+    });
+    isSaving = isSaved;
+    if (!isSaved) return view.again();
+    ofTab.set(place, '');
+    followUp(view, keyAddress('keys', key));
+  }
+
+  return live(view, load, (data) => {
+    if (!data) return [crumbs(name), title('No permission to write this key'), signInOffer()];
+    const { entry, past } = data;
+    const stored = text(entry?.Value ?? '');
+    const mine = draft ?? { name, base: entry, value: stored ?? '' };
+    const above = crumbs(isNew ? `${name}new` : name);
+    // A text field changes every line end to \n, so the original ones can only return if they are all equal.
+    const isMixed = stored?.includes('\r') && /[\r\n]/.test(stored.replaceAll('\r\n', ''));
+    if (!draft && (stored === null || isMixed)) {
+      const why = isMixed ? 'Editing here would change the line endings' : 'This value is not text';
+      return [above, title(why), h('p', {}, 'Write the value with ', h('code', {}, 'konsulctl kv put'), '.')];
+    }
+    const short = lastPart(name);
+    const heading = isNew ? 'New key' : `${mine.base ? 'Edit' : 'Create'} “${short}”`;
+    if ((entry || isRestored) && isCovered(mine.name)) return [above, title(heading), cover(view, mine.name)];
+
+    const isConflict = entry?.ModifyIndex !== mine.base?.ModifyIndex && !isSaving && !holds(entry, mine.value);
+    const oninput = (/** @type {Event} */ event) => {
+      const { elements } = /** @type {HTMLFormElement} */ (event.currentTarget);
+      const [named, area] = ['name', 'value'].map((id) => /** @type {HTMLInputElement} */ (elements.namedItem(id)));
+      const hasReturns = text(mine.base?.Value)?.includes('\r\n');
+      const value = hasReturns ? area.value.replaceAll('\n', '\r\n') : area.value;
+      draft = { name: isNew ? named.value : name, base: mine.base, value };
+      ofTab.set(place, JSON.stringify(draft));
+      // What the visitor is typing does not vanish.
+      reveal(draft.name);
+      if (isConflict) view.redraw();
+    };
+    const onsubmit = (/** @type {Event} */ event) => {
+      event.preventDefault();
+      save(draft ?? mine, holds(entry, mine.value) ? entry : mine.base);
+    };
+    const field = { autocomplete: 'off', spellcheck: 'false' };
+    const submit = isConflict ? writes('Overwrite with mine', () => save(draft ?? mine, entry), 'bad') : saveButton();
+    // A new element for each stored value, so that no press that was meant for an earlier one reaches it.
+    submit.dataset.key = `save ${isConflict && entry?.ModifyIndex}`;
+    return [
+      above,
+      title(isConflict ? `“${short}” changed while you were editing it` : heading),
+      isRestored && h('p.quiet', {}, 'Your unsaved draft was restored.'),
+      isConflict && conflict(mine, entry, past),
+      h(
+        'form',
+        { onsubmit, oninput, 'data-key': 'editor' },
+        isNew &&
+          h(
+            'div.field',
+            {},
+            h('label', { for: 'name' }, 'Full key name'),
+            h('input', { id: 'name', value: mine.name, required: true, ...field }),
+          ),
+        h(
+          'div.field',
+          {},
+          h('label', { for: 'value' }, 'Value'),
+          h('textarea', { id: 'value', rows: 12, ...field }, mine.value),
+        ),
+        complaint(message),
+        h('div.actions', {}, submit, button(isConflict ? 'Discard mine' : 'Cancel', discard)),
+      ),
+    ];
+  });
+}
+
+function saveButton() {
+  const made = writes('Save', () => {}, 'main');
+  made.setAttribute('type', 'submit');
+  return made;
 }
 
 /**
- * @param {string} key
- * @param {AbortSignal} signal
- * @returns {Promise<KeyValue | null>}
+ * @param {KeyValue | null} entry
+ * @param {string} value
  */
-const current = async (key, signal) => (await read(keyPath('kv', key), signal)).data?.[0] ?? null;
+const holds = (entry, value) => entry !== null && text(entry.Value) === value;
 
 /**
- * @param {View} view
- * @param {string} place that of the draft in the storage of the tab
- * @param {Draft} draft
- * @param {boolean} isKept
+ * Returns why a new key cannot have this name.
+ *
+ * @param {string} key
+ * @param {string} prefix
+ * @returns {Promise<Child>}
  */
-function form(view, place, draft, isKept = false) {
-  const { key, name, base, value } = draft;
-  const hasReturns = value.includes('\r\n');
-  const keep = () => {
-    const typed = hasReturns ? area.value.replaceAll('\n', '\r\n') : area.value;
-    Object.assign(draft, { name: named.value, value: typed });
-    ofTab.set(place, JSON.stringify(draft));
-  };
-  const area = /** @type {HTMLTextAreaElement} */ (
-    h('textarea', { id: 'value', rows: 12, spellcheck: 'false', oninput: keep }, value)
-  );
-  const named = /** @type {HTMLInputElement} */ (
-    h('input', { id: 'name', value: name, autocomplete: 'off', spellcheck: 'false', required: true, oninput: keep })
-  );
-  const onsubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    if (!key && named.value.endsWith('/')) {
-      complain('A name that ends in / is a prefix. Add a key name.');
-      return;
-    }
-    const breaks = isObject(text(base?.Value) ?? '') && !isObject(draft.value);
-    if (breaks && !confirm('The value is no longer valid JSON. Save anyway?')) return;
-    save(view, place, { ...draft, key: key || named.value }).catch(explain);
-  };
-  const cancel = () => {
-    ofTab.set(place, '');
-    location.hash = address('keys', name);
-  };
-  const submit = writes('Save', () => {}, 'main');
-  submit.setAttribute('type', 'submit');
-  view.show(
-    crumbs(name),
-    title(base ? `Edit “${key.split('/').at(-1)}”` : key ? `Create “${key.split('/').at(-1)}”` : 'New key'),
-    isKept && h('p.quiet', {}, 'Your unsaved draft was restored. “Cancel” discards it.'),
+async function objection(key, prefix) {
+  if (key === prefix || !lastPart(key).trim()) return 'Add a name for the key.';
+  if (!(await may('key', 'write', key))) return 'You lack permission to write a key with this name.';
+  const exists = (await currentEntry(key)) !== null;
+  return exists && ['This key already exists: ', keyLink(key), '. Choose another name, or edit that key.'];
+}
+
+/**
+ * Shows what the other client has changed, and what saving would change.
+ *
+ * @param {Draft} mine
+ * @param {KeyValue | null} entry
+ * @param {KeyHistory | null} past
+ */
+function conflict(mine, entry, past) {
+  const theirs = text(entry?.Value ?? '');
+  const writer = past?.changes.length ? ` (${by(past.changes[0].writer, past.changes[0].kind)})` : '';
+  const what = entry ? 'saved another value' : 'deleted the key';
+  const section = (/** @type {string} */ about, /** @type {string} */ before, /** @type {string} */ after) => [
+    h('h2', {}, about),
+    diff(before, after, about),
+  ];
+  return h(
+    'div',
+    { 'data-key': 'conflict' },
     h(
-      'form',
-      { onsubmit },
-      !key && h('div.field', {}, h('label', { for: 'name' }, 'Full key name'), named),
-      h('div.field', {}, h('label', { for: 'value' }, 'Value'), area),
-      complaint(),
-      h('div.actions', {}, submit, button('Cancel', cancel)),
+      'p',
+      { role: 'status' },
+      `Another client${writer} ${what}. Yours is not saved yet. Merge their change into your text below.`,
     ),
+    theirs === null
+      ? h('p', {}, 'The saved value is not text.')
+      : [
+          section('Their change', text(mine.base?.Value) ?? '', theirs),
+          section('Your changes to the saved value', theirs, mine.value),
+        ],
   );
 }
 
@@ -106,67 +227,4 @@ function isObject(value) {
   } catch {
     return false;
   }
-}
-
-/** @param {Error} error */
-function explain(error) {
-  const hasEnded = error instanceof Refusal && error.reason === 'unknown-token';
-  const why = hasEnded ? 'your token has expired. Sign in again under “Access”. Your draft is kept.' : error.message;
-  complain(`Not saved: ${why}`);
-}
-
-/**
- * @param {View} view
- * @param {string} place
- * @param {Draft} draft
- */
-async function save(view, place, draft) {
-  const { key, base, value } = draft;
-  const history = () => read(keyPath('cluster/history', key), view.signal);
-  // Where no history is kept, the API refuses changes that have to be undoable.
-  const send = (await history()).data.enabled ? askUndoable : ask;
-  const path = keyPath('kv', key, `cas=${base?.ModifyIndex ?? 0}&flags=${base?.Flags ?? 0}`);
-  if ((await send(path, { method: 'PUT', body: value })).data) {
-    ofTab.set(place, '');
-    say(`“${key}” saved.`);
-    location.hash = address('keys', key);
-    return;
-  }
-  const [newest, past] = await Promise.all([current(key, view.signal), history()]);
-  conflict(view, place, { ...draft, base: newest }, past.data);
-}
-
-/**
- * @param {View} view
- * @param {string} place
- * @param {Draft} draft with the value that somebody else has saved as its base
- * @param {KeyHistory} past
- */
-function conflict(view, place, draft, past) {
-  const { key, base, value } = draft;
-  const theirs = text(base?.Value ?? '');
-  const name = key.split('/').at(-1);
-  const writer = past.changes.length ? by(past.changes[0].writer) : 'Another client';
-  const what = base ? 'saved another value' : 'deleted the key';
-  const take = () => {
-    ofTab.set(place, '');
-    location.hash = address('keys', key);
-  };
-  view.show(
-    crumbs(key),
-    title(`“${name}” changed while you were editing it`),
-    h('p', {}, `${writer} ${what}. Yours is not saved yet.`),
-    h('h2', {}, 'Your changes to the saved value'),
-    theirs === null
-      ? h('p', {}, 'The saved value is not text.')
-      : diff(theirs, value, 'Your changes to the saved value'),
-    complaint(),
-    h(
-      'div.actions',
-      {},
-      button('Discard mine', take, 'main'),
-      button('Keep editing', () => form(view, place, draft)),
-      writes('Overwrite with mine', () => save(view, place, draft).catch(explain), 'bad'),
-    ),
-  );
 }

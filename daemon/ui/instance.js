@@ -1,9 +1,10 @@
 /** One instance of a service: its address, tags and metadata, and all checks that decide whether clients get it. */
 
 import { keyPath } from './api.js';
-import { address, facts, h, link, state, tagList, title } from './dom.js';
+import { address, facts, h, link, state, tagList, title, unseen } from './dom.js';
 import { checkTable } from './hosts.js';
 import { live } from './live.js';
+import { when } from './time.js';
 
 /** @param {Instance} instance */
 export const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
@@ -21,6 +22,10 @@ export function usage(instance) {
   if (isLeftOut(instance)) return state('bad', 'Excluded');
   return state(instance.Checks.some((check) => check.Status !== 'passing') ? 'warn' : 'good', 'In use');
 }
+
+/** @param {Instance} instance */
+export const since = (instance) =>
+  !!instance.FailingSince && !isStandby(instance) && h('span.said', {}, 'since ', when(instance.FailingSince));
 
 /** @param {Instance} instance */
 export function endpoint({ Node, Service }) {
@@ -45,35 +50,31 @@ function pairs(metadata) {
 export function instance(view, service) {
   const host = view.query.get('host');
   const id = view.query.get('id');
-  live(
-    view,
-    () => instancesPath(service),
-    (/** @type {Instance[]} */ all) => {
-      const path = h('p.path', {}, link('services', '', 'Services'), ' / ', link('services', service));
-      const found = all.find(({ Node, Service }) => Node.Node === host && Service.ID === id);
-      if (!found)
-        return view.show(
-          path,
-          title('This instance is not registered'),
-          h('p', {}, 'Or you lack permission to see it.'),
-        );
-      const { Node, Service, Checks } = found;
-      view.show(
-        path,
-        title(`${id} on ${host}`),
-        facts(
-          ['State', usage(found)],
-          ['Address', endpoint(found)],
-          ['Tags', Service.Tags?.length ? tagList(Service.Tags) : 'none'],
-          ['Metadata', pairs(Service.Meta)],
-          ['Host', link('hosts', Node.Node)],
-          ['Host metadata', pairs(Node.Meta)],
-        ),
-        h('h2', {}, 'Checks'),
-        Checks.length
-          ? checkTable(Checks)
-          : h('p', {}, 'No health checks: clients find this instance even if it is down.'),
-      );
-    },
-  );
+
+  /** @param {Answer<Instance[]>} answer */
+  function draw({ data, filtered }) {
+    const path = h('p.path', {}, link('services', '', 'Services'), ' / ', link('services', service));
+    const found = data.find(({ Node, Service }) => Node.Node === host && Service.ID === id);
+    if (!found && filtered) return [path, unseen('this instance', 'service:read and node:read')];
+    if (!found) return [path, title('This instance is not registered')];
+    const { Node, Service, Checks } = found;
+    return [
+      path,
+      title(`${id} on ${host}`),
+      facts(
+        ['State', [usage(found), since(found)]],
+        ['Address', endpoint(found)],
+        ['Tags', Service.Tags?.length ? tagList(Service.Tags) : 'none'],
+        ['Metadata', pairs(Service.Meta)],
+        ['Host', link('hosts', Node.Node)],
+        ['Host metadata', pairs(Node.Meta)],
+      ),
+      h('h2', {}, 'Checks'),
+      Checks.length
+        ? checkTable(Checks)
+        : h('p', {}, 'No health checks: clients find this instance even if it is down.'),
+    ];
+  }
+
+  return live(view, ({ watch }) => watch(instancesPath(service)), draw);
 }

@@ -1,50 +1,53 @@
 /** One key: its value, and the history of its changes, each of which can be undone. */
 
-import { Refusal, ask, askUndoable, keyPath, read } from './api.js';
+import { ask, currentEntry, keyPath } from './api.js';
 import { linked } from './datacenter.js';
 import { diff } from './diff.js';
-import { address, button, crumbs, h, link, say, title, writes } from './dom.js';
+import { button, crumbs, h, keyAddress, link, say, title, visible, writes } from './dom.js';
+import { hasDraft } from './edit.js';
 import { live } from './live.js';
-import { may } from './sign_in.js';
+import { lastPart } from './name.js';
+import { cover, isCovered } from './secret.js';
+import { allowed } from './sign_in.js';
 import { when } from './time.js';
 import { by, bytes, indentedJson, size, text } from './value.js';
+import { changeKeys, write } from './write.js';
 
 /** More characters are only shown on demand. */
 const SHOWN_MAX = 65_536;
-/** The values of keys with such names are only shown on demand, because others may see the screen. */
-const SECRET_NAME = /passw|secret|token|credential|private/i;
 
-/** @typedef {{ entry: KeyValue | null, past: KeyHistory, mayWrite: boolean }} Shown */
+/** @typedef {{ entry: KeyValue | null, past: KeyHistory, mayWrite: boolean, maySeeSessions: boolean }} Shown */
 
 /**
  * @param {View} view
  * @param {string} key
  */
 export function key(view, key) {
-  /** @type {Shown | null} */
-  let shown = null;
   /** What has to be confirmed: the index of a change, or `forget`. */
   let asked = '';
   let isWhole = false;
-  let isCovered = SECRET_NAME.test(key);
   let isIndented = false;
 
-  const draw = () => shown && view.show(...content(shown));
   const askFor = (/** @type {string} */ what) => () => {
     asked = what;
-    draw();
+    view.redraw();
+    view.again();
   };
 
   /** @param {Shown} shown */
-  function content({ entry, past, mayWrite }) {
+  function content({ entry, past, mayWrite, maySeeSessions }) {
     const newest = past.changes[0];
-    const name = key.split('/').at(-1) || key;
+    const name = visible(lastPart(key));
     const writer = newest && ` by ${by(newest.writer, newest.kind)}. `;
     const changed = newest && h('p.quiet', {}, WORDS[newest.kind], ' ', when(newest.time), writer);
-    const go = (/** @type {string} */ to) => () => (location.hash = address(to, key));
+    const go = (/** @type {string} */ to) => () => (location.hash = keyAddress(to, key));
+    const draft =
+      mayWrite &&
+      hasDraft(key) &&
+      h('p', {}, h('a', { href: keyAddress('edit', key) }, 'Continue with your unsaved draft'));
     if (!entry) {
       const create = mayWrite && h('div.actions', {}, writes('Create', go('edit'), 'main'));
-      return [crumbs(key), title(`Key “${name}” not found`), changed, create, ...history(null, past, mayWrite)];
+      return [crumbs(key), title(`Key “${name}” not found`), changed, draft, create, ...history(null, past, mayWrite)];
     }
     const value = text(entry.Value);
     const length = bytes(entry.Value).length;
@@ -53,8 +56,19 @@ export function key(view, key) {
       crumbs(key),
       title(name),
       changed ?? h('p.quiet', {}, `${size(length)}.`),
+      draft,
       entry.Session &&
-        h('div.box', {}, h('p', {}, 'Session ', link('sessions', entry.Session), ' holds the lock on this key.')),
+        h(
+          'div.box',
+          {},
+          h(
+            'p',
+            {},
+            'Session ',
+            maySeeSessions ? link('sessions', entry.Session) : entry.Session,
+            ' holds the lock on this key.',
+          ),
+        ),
       value === null ? h('p', {}, 'The value is not text.') : valueText(value),
       h(
         'div.actions',
@@ -71,7 +85,7 @@ export function key(view, key) {
   /** @param {() => void} change */
   const redrawAfter = (change) => () => {
     change();
-    draw();
+    view.redraw();
   };
 
   /**
@@ -79,8 +93,7 @@ export function key(view, key) {
    * @returns {Child}
    */
   function valueText(value) {
-    const uncover = redrawAfter(() => (isCovered = false));
-    if (isCovered) return h('p', {}, 'The value may be a secret. ', button('Reveal', uncover));
+    if (isCovered(key)) return cover(view, key);
     const isCut = value.length > SHOWN_MAX && !isWhole;
     const formatted = isCut ? null : indentedJson(value);
     const shown = isCut ? value.slice(0, SHOWN_MAX) : (isIndented && formatted) || value;
@@ -103,25 +116,20 @@ export function key(view, key) {
     const heading = h('h2', {}, 'History');
     if (!enabled) return [heading, h('p.quiet', {}, `History is unavailable: ${why_not ?? 'it is disabled'}`)];
     const hasOld = changes.some((change) => change.old);
-    const forget = () => ask(keyPath('cluster/history', key), { method: 'DELETE' }).then(done('History cleared.'));
     const question = [
       h('p', {}, 'Delete all previous values of this key? They cannot be restored. Backups keep their copies.'),
-      h(
-        'div.actions',
-        {},
-        writes('Clear history', () => forget().catch(view.fail), 'bad'),
-        button('Cancel', askFor('')),
-      ),
+      h('div.actions', {}, writes('Clear history', forget, 'bad'), button('Cancel', askFor(''))),
     ];
     return [
       heading,
       h(
         'p.quiet',
         {},
-        'The last 10 values are kept for 30 days. ',
+        'The last 10 changes are kept for 30 days. Quick changes by one client are merged. ',
         hasOld && mayWrite && writes('Clear history…', askFor('forget')),
       ),
-      asked === 'forget' && h('div.box.bad', { tabindex: -1 }, ...question),
+      !entry && hasOld && isCovered(key) && cover(view, key),
+      asked === 'forget' && hasOld && h('div.box.bad', { tabindex: -1 }, ...question),
       changes.length > 0 && h('ol.changes', {}, ...changes.map((_, at) => change(entry, changes, at, mayWrite))),
     ];
   }
@@ -140,7 +148,7 @@ export function key(view, key) {
     const before = typeof old?.value === 'string' ? text(old.value) : null;
     const after = kind === 'deleted' ? '' : typeof next === 'string' ? text(next) : null;
     const about = `Change at ${new Date(time).toLocaleString('en-GB')}`;
-    const difference = !isCovered && before !== null && after !== null && diff(before, after, about);
+    const difference = !isCovered(key) && before !== null && after !== null && diff(before, after, about);
     const isAsked = asked === String(index);
     return h(
       'li',
@@ -167,40 +175,85 @@ export function key(view, key) {
   function question(entry, old) {
     const now = text(entry?.Value ?? '');
     const then = typeof old.value === 'string' ? text(old.value) : null;
-    const accept = () => restore(key, old, entry?.ModifyIndex ?? 0).then(done('Previous value restored.'));
+    const isLoaded = typeof old.value === 'string';
+    const about = ` It is from ${new Date(old.time).toLocaleString('en-GB')}, and has ${size(old.size)}.`;
+    const isShown = now !== null && then !== null && !isCovered(key);
     return h(
       'div.box',
       { tabindex: -1 },
-      h('p', {}, h('strong', {}, 'Restore this value?'), ` It is from ${new Date(old.time).toLocaleString('en-GB')}.`),
-      now !== null && then !== null && diff(now, then, 'Changes that the restore makes'),
+      h('p', {}, h('strong', {}, 'Restore this value?'), about, !isLoaded && ' Loading it…'),
+      isShown && diff(now, then, 'Changes that the restore makes'),
       h(
         'div.actions',
         {},
-        writes('Restore', () => accept().catch(view.fail), 'main'),
+        isLoaded && writes('Restore', () => restore(old, entry?.ModifyIndex ?? 0), 'main'),
+        isLoaded && button('Download', () => download(lastPart(key), old.value ?? null)),
         button('Cancel', askFor('')),
       ),
     );
   }
 
-  const done = (/** @type {string} */ result) => () => {
+  /** @param {Write} steps */
+  async function run(steps) {
+    await write(steps);
     asked = '';
-    say(result);
-    again();
-  };
+    view.again();
+  }
 
-  const again = live(
-    view,
-    () => keyPath('kv', key),
-    async (/** @type {KeyValue[] | null} */ data) => {
-      const [past, mayWrite] = await Promise.all([
-        linked.name ? { data: withoutHistory() } : read(keyPath('cluster/history', key), view.signal),
-        may('key', 'write', key),
-      ]);
-      shown = { entry: data?.[0] ?? null, past: past.data, mayWrite };
-      draw();
-    },
-  );
+  const forget = () =>
+    run({
+      progress: 'Clearing the history',
+      done: () => 'History cleared.',
+      failed: 'Not cleared',
+      send: async () => (await ask(keyPath('cluster/history', key), { method: 'DELETE' })).data,
+      isDone: async () => !(await currentChanges(key)).some((change) => change.old),
+    });
+
+  /**
+   * Writes an old value again, unless another client has changed the key meanwhile.
+   *
+   * @param {OldValue} old with its value
+   * @param {number} index that of the present value, or 0 if there is none
+   */
+  const restore = (old, index) =>
+    run({
+      progress: 'Restoring the value',
+      done: () => 'Previous value restored.',
+      failed: 'Not restored',
+      send: () => {
+        const body = new Blob([bytes(old.value)]);
+        return changeKeys(keyPath('kv', key, `cas=${index}&flags=${old.flags}`), { method: 'PUT', body }, true);
+      },
+      isDone: async () => {
+        const entry = await currentEntry(key);
+        return entry !== null && (entry.Value ?? '') === old.value && entry.Flags === old.flags;
+      },
+    });
+
+  /** @param {Reader} reader */
+  async function load({ watch, get }) {
+    const { data } = await watch(keyPath('kv', key));
+    const entry = data?.[0] ?? null;
+    if (linked.name) return { entry, past: withoutHistory(), mayWrite: false, maySeeSessions: false };
+    const [past, [mayWrite, maySeeSessions]] = await Promise.all([
+      // Long values are only read while the visitor is deciding about one.
+      get(keyPath('cluster/history', key, Number(asked) ? 'full' : '')),
+      allowed([
+        ['key', 'write', key],
+        ['operator', 'read'],
+      ]),
+    ]);
+    return { entry, past: past.data, mayWrite, maySeeSessions };
+  }
+
+  return live(view, load, content);
 }
+
+/**
+ * @param {string} key
+ * @returns {Promise<Change[]>}
+ */
+const currentChanges = async (key) => (await ask(keyPath('cluster/history', key, 'consistent'))).data.changes;
 
 /** @returns {KeyHistory} */
 const withoutHistory = () => ({
@@ -214,7 +267,7 @@ const WORDS = { created: 'Created', changed: 'Changed', deleted: 'Deleted' };
 /** @param {string} value */
 async function copy(value) {
   await navigator.clipboard.writeText(value);
-  say('Value copied.');
+  say('good', 'Value copied.');
 }
 
 /**
@@ -225,31 +278,4 @@ function download(name, value) {
   const href = URL.createObjectURL(new Blob([bytes(value)]));
   h('a', { href, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(href), 10_000);
-}
-
-/**
- * Writes an old value again, unless somebody has changed the key meanwhile.
- *
- * @param {string} key
- * @param {OldValue} old
- * @param {number} index the index of the present value, or 0 if there is none
- */
-export async function restore(key, old, index) {
-  const value = typeof old.value === 'string' ? old.value : await wholeValue(key, old.index);
-  const path = keyPath('kv', key, `cas=${index}&flags=${old.flags}`);
-  const { data: isWritten } = await askUndoable(path, { method: 'PUT', body: new Blob([bytes(value)]) });
-  if (!isWritten) throw new Refusal(409, `Another client has just changed ${key}. Review it and try again.`, null);
-}
-
-/**
- * Reads an old value that is too long for the usual response.
- *
- * @param {string} key
- * @param {number} index
- */
-async function wholeValue(key, index) {
-  const past = /** @type {KeyHistory} */ ((await read(keyPath('cluster/history', key, 'full'))).data);
-  const value = past.changes.find((change) => change.old?.index === index)?.old?.value;
-  if (typeof value !== 'string') throw new Refusal(404, 'This value is no longer in the history.', null);
-  return value;
 }

@@ -9,6 +9,7 @@ const ITEMS = [
   ['keys', 'Keys'],
   ['sessions', 'Sessions'],
   ['backups', 'Backups'],
+  ['settings', 'Settings'],
   ['access', 'Access'],
   ['runbooks', 'Runbooks', 'runbooks/'],
 ];

@@ -1,131 +1,104 @@
 /** The first view: what fails now, how the cluster is, and which keys changed last. */
 
-import { Refusal, ask, read, session } from './api.js';
+import { Refusal, ask } from './api.js';
 import { linked } from './datacenter.js';
-import { command, h, link, plural, state, steady, table, title } from './dom.js';
-import { live, pause } from './live.js';
+import { command, h, keyLink, link, plural, state, steady, table, title } from './dom.js';
+import { shownOutage } from './freshness.js';
+import { live } from './live.js';
+import { exactPart } from './name.js';
 import { linkTable, picture } from './servers.js';
 import { signInOffer } from './sign_in.js';
 import { clock, when } from './time.js';
-import { by } from './value.js';
+import { by, kindOfChange } from './value.js';
 
-const DAY_MS = 86_400_000;
-/** New problems wait at most this long for the picture of the servers. */
-const STATUS_WAIT_MS = 1_000;
+const ROWS_MAX = 100;
+
+/** @typedef {Problems & { status: ClusterStatus | null }} Overview It has all problems. */
 
 /** @param {View} view */
 export function overview(view) {
   const order = steady((/** @type {Problem} */ problem) => problem.id);
-  /** @type {(() => Child) | null} Makes new elements each time, because drawing consumes them. */
-  let servers = null;
-  const draw = async (/** @type {Problems} */ data) => {
-    const show = () => view.show(...shown(data, order(data.problems), servers?.()));
-    const timer = setTimeout(show, STATUS_WAIT_MS);
-    servers = data.cluster.id ? await readServers(data, view.signal) : null;
-    clearTimeout(timer);
-    show();
-  };
-  live(
-    view,
-    () => 'cluster/problems?without-locks',
-    draw,
-    (error) => withoutCluster(view, error),
-  );
+  return live(view, load, (data) => ('node' in data ? withoutCluster(data) : shown(data, order(data.problems))));
 }
 
 /**
- * @param {Problems} data
- * @param {AbortSignal} signal
- */
-function readServers({ count, problems }, signal) {
-  // A list that was cut may lack the problem of a server.
-  const all = count > problems.length ? allProblems(signal) : problems;
-  return Promise.all([read('cluster/status', signal), all]).then(
-    ([status, found]) =>
-      () =>
-        picture(status.data, found),
-    () => () => h('p.quiet.below', {}, 'Server status is unavailable.'),
-  );
-}
-
-/**
- * Shows how to form or join a cluster, until the host has one.
+ * Returns only the status of a host that has no cluster yet.
  *
- * @param {View} view
- * @param {Refusal} error
+ * @param {Reader} reader
+ * @returns {Promise<Overview | ClusterStatus>}
  */
-async function withoutCluster(view, error) {
-  if (error.status !== 503) return view.fail(error);
-  while (!view.signal.aborted) {
-    const { data } = await ask('cluster/status', { signal: view.signal });
-    const status = /** @type {ClusterStatus} */ (data);
-    if (status.cluster_id) {
-      // Now the node also knows who the visitor is.
-      dispatchEvent(new Event('identity'));
-      return;
-    }
-    view.show(
-      title('This host has not joined a cluster yet'),
-      h('p', {}, 'To create a cluster, run this on the host:'),
-      command('sudo konsulctl cluster init'),
-      h('p.below', {}, 'Or join one, with a token from one of its members:'),
-      command('sudo konsulctl cluster join -'),
-      h(
-        'p.quiet.below',
-        {},
-        status.node.waiting && `Status: ${status.node.waiting}. `,
-        'This page updates automatically.',
-      ),
-    );
-    await pause(2_000, view.signal);
+async function load({ watch, get, signal }) {
+  const path = 'cluster/problems?without-locks';
+  try {
+    let { data } = await watch(path);
+    // The rows count causes and the picture needs each server's problems, so neither works with a cut list.
+    if (data.count > data.problems.length) ({ data } = await get(`${path}&all`));
+    return { ...data, status: data.cluster.id ? (await get('cluster/status')).data : null };
+  } catch (error) {
+    if (!(error instanceof Refusal && error.status === 503)) throw error;
+    const status = await ask('cluster/status', { signal }).catch(() => null);
+    if (!status || status.data.cluster_id) throw error;
+    return status.data;
   }
 }
 
-/**
- * @param {Problems} data
- * @param {Problem[]} problems
- * @param {Child} servers
- * @returns {Child[]}
- */
-function shown({ headline, count, planned = [], hidden = [], unknown = [], cluster, changes }, problems, servers) {
-  const { outage } = session;
-  const heading = outage ? `Problems as of ${clock(outage.since)}` : 'Current problems';
-  // A dead host is one row. It names what fails with it.
-  const causes = problems.filter((problem) => !problem.explained_by);
-  causes.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'));
-  const explained = problems.length - causes.length;
+/** @param {ClusterStatus} status */
+const withoutCluster = ({ node }) => [
+  title('This host has not joined a cluster yet'),
+  h('p', {}, 'To create a cluster, run this on the host:'),
+  command('sudo konsulctl cluster init'),
+  h('p.below', {}, 'Or join one, with a token from one of its members:'),
+  command('sudo konsulctl cluster join -'),
+  h('p.quiet.below', {}, node.waiting && `Status: ${node.waiting}. `, 'This page updates automatically.'),
+];
+
+/** @param {Overview} data */
+function verdict({ headline, count, problems, hidden = [], unknown = [], cluster }) {
+  const outage = shownOutage();
+  if (outage && outage.cause !== 'no-leader') {
+    return h('div.verdict.unknown', {}, title('The health of the cluster is unknown'));
+  }
+  const isLeaderless = cluster.id !== null && !cluster.leader;
   // Only the cluster's operators get this problem, but every response says whether the node knows a leader.
-  const isLeaderless = cluster.id ? !cluster.leader : outage?.silent === false;
-  const isUntold = isLeaderless && !problems.some(({ id }) => id === 'quorum');
+  if (outage && !isLeaderless) {
+    const step = nextStep('start the servers that are down', '', 'no-leader.md');
+    return h('div.verdict.bad', {}, title('This node cannot reach a leader, so writes fail'), step);
+  }
   const nodes = link('hosts', '', `${cluster.working} of ${plural(cluster.members, 'server')}`);
   const reserve = `The cluster tolerates ${cluster.may_fail ? plural(cluster.may_fail, 'failure') : 'no failure'}. `;
   const majority = 'Writes need a majority of the voters. ';
   const healthy = cluster.working === 1 ? ' is healthy. ' : ' are healthy. ';
   const isBad = isLeaderless || problems.some(({ severity }) => severity === 'critical');
   const kind = isBad ? 'bad' : count ? 'warn' : hidden.length || unknown.length ? 'unknown' : 'good';
-  const verdict = [
-    title(isUntold ? 'This node cannot reach a leader, so writes fail' : (headline ?? shortened(count))),
+  return h(
+    `div.verdict.${kind}`,
+    {},
+    title(headline),
     h('p', {}, nodes, healthy, isLeaderless ? majority : reserve, backup(cluster)),
-    isUntold && nextStep('start the servers that are down', '', 'no-leader.md'),
     unknown.map((sentence) => h('p', {}, `${capital(sentence)}.`)),
-  ];
+  );
+}
+
+/**
+ * @param {Overview} data
+ * @param {Problem[]} problems in the order of their rows
+ * @returns {Child[]}
+ */
+function shown(data, problems) {
+  const { planned = [], hidden = [], cluster, changes, status } = data;
+  const heading = shownOutage() ? 'Last known problems' : 'Current problems';
+  // A dead host is one row. It names what fails with it.
+  const causes = problems.filter((problem) => !problem.explained_by);
+  causes.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'));
+  const lacks = hidden.map(({ what, right }) => `${what} (${right})`).join(', ');
   return [
-    h(`div.verdict.${kind}`, {}, verdict),
-    servers,
-    causes.length > 0 && h('h2', {}, heading),
-    causes.length > 0 && problemTable(heading, causes),
-    count > problems.length &&
-      h('p.quiet.below', {}, `Showing the worst ${causes.length} of ${count - explained} problems.`),
+    verdict(data),
+    status && picture(status, problems),
+    causes.length > 0 && [h('h2', {}, heading), problemTable(heading, causes.slice(0, ROWS_MAX))],
+    causes.length > ROWS_MAX && h('p.quiet.below', {}, `Showing the worst ${ROWS_MAX} of ${causes.length} problems.`),
     planned.length > 0 && [h('h2', {}, 'Planned'), problemTable('Planned', planned)],
     cluster.links && [h('h2', {}, 'Links with other datacenters'), linkTable(cluster.links)],
-    hidden.length > 0 && [
-      h(
-        'p.quiet.below',
-        {},
-        `You lack permission to see ${hidden.map(({ what, right }) => `${what} (${right})`).join(', ')}. `,
-      ),
-      signInOffer(),
-    ],
+    lacks && [h('p.quiet.below', {}, `You lack permission to see ${lacks}. `), signInOffer()],
     h('h2', {}, 'Recent changes'),
     changes.length
       ? table(
@@ -141,29 +114,20 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
 /**
  * Everything that fails now. All views take their words from it. A linked datacenter does not report its problems.
  *
- * @param {AbortSignal} signal
+ * @param {Reader} reader
  * @returns {Promise<Problem[]>}
  */
-export const allProblems = async (signal) =>
-  linked.name ? [] : (await read('cluster/problems?all', signal)).data.problems;
-
-/**
- * The answer of a server of the version before, which has no sentence for it.
- *
- * @param {number} count
- */
-const shortened = (count) =>
-  session.outage ? 'The cluster has no leader' : count ? plural(count, 'problem') : 'No known problems';
+export const allProblems = async ({ get }) => (linked.name ? [] : (await get('cluster/problems?all')).data.problems);
 
 /** @param {string} text */
-export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 /** @param {Problems['cluster']} cluster */
 function backup({ id, last_backup, last_backup_test }) {
   if (!last_backup) return id && ['There is ', link('backups', '', 'no backup'), ' yet.'];
-  const isOld = last_backup_test && Date.now() - last_backup_test > 14 * DAY_MS;
-  const tested = last_backup_test ? `${isOld ? 'last ' : ''}tested ${clock(last_backup_test)}` : 'not tested yet';
-  return [link('backups', '', 'Last backup'), ` ${clock(last_backup)}, ${tested}.`];
+  const which = (last_backup_test ?? 0) < last_backup ? 'an earlier one was tested' : 'last restore test';
+  const tested = last_backup_test ? `${which} ${clock(last_backup_test)}` : 'not tested yet';
+  return [link('backups', '', 'Last backup'), ` ${clock(last_backup)}; ${tested}.`];
 }
 
 /**
@@ -215,18 +179,23 @@ function row(problem) {
     key: id,
     cells: [
       state(isBad ? 'bad' : 'warn', word),
-      [view && !isAboutLink(problem) ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo],
+      [
+        view && !isAboutLink(problem) ? link(view, view === 'backups' ? '' : name, what) : what,
+        cause && h('span.said', {}, cause),
+        todo,
+      ],
       since ? when(since) : null,
     ],
   };
 }
 
 /** @param {Change} change the newest one of its group */
-function changed({ key, index, writer, kind, time, group }) {
+function changed(change) {
+  const { key, index, writer, kind, time, group } = change;
   const prefix = group?.folder ?? '';
   const what =
     group && group.keys > 1
-      ? [link('changes', prefix, plural(group.keys, 'key')), prefix && [' in ', h('span.mono', {}, prefix)]]
-      : link('keys', key, h('span.mono', {}, key));
-  return { key: `${index} ${key}`, cells: [what, kind, by(writer, kind), when(time)] };
+      ? [link('changes', exactPart(prefix), plural(group.keys, 'key')), prefix && [' in ', h('span.mono', {}, prefix)]]
+      : h('span.mono', {}, keyLink(key));
+  return { key: `${index} ${key}`, cells: [what, kindOfChange(change), by(writer, kind), when(time)] };
 }

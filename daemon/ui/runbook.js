@@ -2,6 +2,8 @@
 
 import { copyButton, h } from './dom.js';
 import { showMenu } from './menu.js';
+// This tab, too, has to drop its token when another one signs out.
+import './token.js';
 
 showMenu('runbooks', '../');
 for (const block of document.querySelectorAll('pre')) {
@@ -10,4 +12,10 @@ for (const block of document.querySelectorAll('pre')) {
   // Prompts and output must not reach a shell.
   const hasOutput = text.startsWith('$ ') || block.querySelector('.language-text');
   if (!hasOutput) block.replaceWith(h('div.command', {}, h('pre', {}, lines), copyButton(text)));
+  // The columns of an output stay below their headings, so the block may scroll, also with the keyboard.
+  else block.tabIndex = 0;
+}
+// On a phone, the cells of a row stand below each other, each with the heading of its column.
+for (const cell of document.querySelectorAll('td')) {
+  cell.dataset.label = cell.closest('table')?.rows[0].cells[cell.cellIndex].textContent;
 }

@@ -1,6 +1,7 @@
 /** The picture of the cluster: each server with its role, lag and disk, the agents that use them, and the links. */
 
 import { address, facts, h, link, plural, state, table } from './dom.js';
+import { shownOutage } from './freshness.js';
 import { duration } from './time.js';
 
 /** @type {Record<string, string>} By the reason of a problem. */
@@ -64,7 +65,8 @@ function health(member, hasLeader, problems) {
   if (problems.some(({ severity }) => severity === 'critical')) return ['bad', 'Critical'];
   if (member.state === 'unhealthy' || problems.length) return ['warn', 'Warning'];
   if (!member.state) return ['unknown', 'Unknown'];
-  return hasLeader ? ['good', 'Healthy'] : ['unknown', 'Reachable'];
+  if (!hasLeader) return ['unknown', 'Reachable'];
+  return shownOutage() ? ['unknown', 'Unknown'] : ['good', 'Healthy'];
 }
 
 /** @param {Member} member */

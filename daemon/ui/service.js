@@ -2,11 +2,15 @@
 
 import { ask } from './api.js';
 import { linked } from './datacenter.js';
-import { button, h, link, linkPolicyNote, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
-import { endpoint, instanceAddress, instancesPath, isLeftOut, isStandby, usage } from './instance.js';
+import { button, h, link, partial, plural, sorter, steady, table, tagList, title, unseen, writes } from './dom.js';
+import { shownOutage } from './freshness.js';
+import { endpoint, instanceAddress, instancesPath, isLeftOut, isStandby, since, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
+import { write } from './write.js';
 
+/** The cluster itself registers its servers as this service. */
+const SERVERS = 'consul';
 const ROWS_MAX = 500;
 
 /** @param {Instance} instance */
@@ -29,27 +33,32 @@ const reason = ({ CheckID, Name, Status, Notes, Output }) =>
  */
 export function service(view, name) {
   const order = steady(idOf);
-  const sort = sorter(view, draw, { Instance: idOf, State: (instance) => Number(!isLeftOut(instance)) });
+  const sort = sorter(view, { Instance: idOf, State: (instance) => Number(!isLeftOut(instance)) });
   /** The instance whose removal has to be confirmed. */
   let asked = '';
-  /** @type {Instance[]} */
-  let instances = [];
-  let mayRemove = false;
-  let isFiltered = false;
 
   /** @param {Instance} instance */
-  async function remove({ Node, Service }) {
+  async function remove(instance) {
+    const { Node, Service } = instance;
+    const what = `${Service.ID} on ${Node.Node}`;
     const body = JSON.stringify({ Node: Node.Node, ServiceID: Service.ID });
-    await ask('catalog/deregister', { method: 'PUT', body });
-    say(`Removed ${name} on ${Node.Node}.`);
-    again();
+    const current = async () => /** @type {Instance[]} */ ((await ask(`${instancesPath(name)}&consistent`)).data);
+    await write({
+      progress: `Removing ${what}`,
+      done: () => `Removed ${what}.`,
+      failed: 'Not removed',
+      send: async () => (await ask('catalog/deregister', { method: 'PUT', body })).data,
+      isDone: async () => !(await current()).some((other) => idOf(other) === idOf(instance)),
+    });
+    asked = '';
+    view.again();
   }
 
   /** @param {Instance} instance */
   function removal(instance) {
     const set = (/** @type {string} */ id) => () => {
       asked = id;
-      draw();
+      view.redraw();
     };
     if (asked !== idOf(instance)) return writes('Remove this instance…', set(idOf(instance)));
     return h(
@@ -59,57 +68,73 @@ export function service(view, name) {
       h(
         'div.actions',
         {},
-        writes('Remove', () => remove(instance).catch(view.fail), 'bad'),
+        writes('Remove', () => remove(instance), 'bad'),
         button('Cancel', set('')),
       ),
     );
   }
 
-  /** @param {Instance} instance */
-  function row(instance) {
+  /**
+   * @param {Instance} instance
+   * @param {boolean} mayRemove
+   */
+  function row(instance, mayRemove) {
     const { Node, Service, Checks } = instance;
-    const isOut = isLeftOut(instance);
+    // Without a check, a dead instance is never excluded.
+    const isRemovable = isLeftOut(instance) ? !isStandby(instance) : !Checks.some((check) => check.ServiceID);
     const failing = Checks.filter((check) => check.Status !== 'passing');
     const passing = Checks.length - failing.length;
     const rest = passing ? `${plural(passing, 'check')} passing` : 'No passing checks';
     return {
       key: idOf(instance),
       cells: [
-        usage(instance),
+        [usage(instance), since(instance)],
         [
           h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
           ` ${endpoint(instance)} `,
           tagList(Service.Tags),
           ...(isStandby(instance) ? [h('p', {}, 'Waiting for its lock.')] : failing.map(reason)),
           !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'No health checks'),
-          isOut && !isStandby(instance) && mayRemove && removal(instance),
+          isRemovable && mayRemove && removal(instance),
         ],
       ],
     };
   }
 
-  function draw() {
+  /** @param {Reader} reader */
+  async function load({ watch }) {
+    const { data, filtered } = /** @type {Answer<Instance[]>} */ (await watch(instancesPath(name)));
+    const mayRemove = name !== SERVERS && (await may('service', 'write', name));
+    if (!data.some((instance) => idOf(instance) === asked)) asked = '';
+    return { instances: order(data.sort((a, b) => Number(isLeftOut(b)) - Number(isLeftOut(a)))), filtered, mayRemove };
+  }
+
+  /** @param {Awaited<ReturnType<typeof load>>} data */
+  function draw({ instances, filtered, mayRemove }) {
     const path = h('p.path', {}, link('services', '', 'Services'));
-    if (instances.length === 0) {
-      const why = h('p', {}, 'Viewing a service requires service:read and node:read.');
-      view.show(
-        path,
-        title(isFiltered ? `No permission to see ${name}` : `${name} is not registered`),
-        why,
-        linkPolicyNote(),
-      );
-      return;
-    }
+    const permission = 'service:read and node:read';
+    if (instances.length === 0) return [path, filtered ? unseen(name, permission) : title(`${name} is not registered`)];
     const inUse = instances.filter((instance) => !isLeftOut(instance)).length;
+    const count = `${inUse} of ${plural(instances.length, 'instance')}${filtered ? ' that you may see' : ''}`;
     const ports = [...new Set(instances.map(({ Service }) => Service.Port))].filter(Boolean);
     const port = ports.length === 1 && ` port ${ports[0]}`;
     const { domain } = document.documentElement.dataset;
     const dns = domain && h('code', {}, [name, 'service', linked.name, domain].filter(Boolean).join('.'));
-    view.show(
+    // An instance that has just failed must not fall off the end of a long list.
+    const ordered =
+      instances.length > ROWS_MAX ? instances.toSorted((a, b) => +isLeftOut(b) - +isLeftOut(a)) : instances;
+    const rows = sort.sorted(ordered).slice(0, ROWS_MAX);
+    return [
       path,
       title(name),
-      h('p', {}, `Clients find ${inUse} of ${plural(instances.length, 'instance')}. `, dns, port),
-      table('Instances', [['State', 'narrow'], ['Instance']], sort.sorted(instances).slice(0, ROWS_MAX).map(row), sort),
+      h('p', {}, shownOutage() ? `Clients last found ${count}. ` : `Clients find ${count}. `, dns, port),
+      filtered && partial('instances', permission),
+      table(
+        'Instances',
+        [['State', 'narrow'], ['Instance']],
+        rows.map((instance) => row(instance, mayRemove)),
+        sort,
+      ),
       instances.length > ROWS_MAX &&
         h(
           'p.quiet.below',
@@ -117,17 +142,8 @@ export function service(view, name) {
           `Showing ${ROWS_MAX} of them.`,
           !view.query.has('sort') && ' Excluded instances come first.',
         ),
-    );
+    ];
   }
 
-  const again = live(
-    view,
-    () => instancesPath(name),
-    async (/** @type {Instance[]} */ data, filtered) => {
-      mayRemove = await may('service', 'write', name);
-      isFiltered = filtered || (!linked.name && !(await may('node', 'read')));
-      instances = order([...data].sort((a, b) => Number(isLeftOut(b)) - Number(isLeftOut(a))));
-      draw();
-    },
-  );
+  return live(view, load, draw);
 }

@@ -1,10 +1,11 @@
 /** Sessions with their locks. Ending one frees a lock whose holder hangs. */
 
 import { ask } from './api.js';
-import { button, h, link, plural, say, steady, sorter, table, title, writes } from './dom.js';
+import { button, h, link, plural, roughKeyLink, steady, sorter, table, title, writes } from './dom.js';
 import { live } from './live.js';
 import { allowed } from './sign_in.js';
 import { duration } from './time.js';
+import { write } from './write.js';
 
 /** The API lists at most this many locks of a session. */
 const LOCKS_MAX = 100;
@@ -39,33 +40,24 @@ function effect(session) {
 export function sessions(view, only) {
   const after = view.query.get('after') ?? '';
   const order = steady((/** @type {SessionRow} */ session) => session.id);
-  /** @type {SessionRow[]} */
-  let rows = [];
-  /** @type {string[]} The hosts whose sessions the visitor may end. */
-  let writable = [];
-  /** The last id of this page, if there is another page. */
-  let next = '';
   /** The session whose end has to be confirmed. */
   let asked = '';
-  /** Why the last attempt to end it failed. */
-  let failure = '';
 
   const askFor = (/** @type {string} */ id) => () => {
     asked = id;
-    failure = '';
-    draw();
+    view.redraw();
   };
 
   /** @param {SessionRow} session */
   async function end(session) {
-    try {
-      await ask(`session/destroy/${session.id}`, { method: 'PUT' });
-      say(`The session “${nameOf(session)}” has ended.`);
-    } catch (error) {
-      failure = `The session may not have ended: ${/** @type {Error} */ (error).message}`;
-      draw();
-    }
-    again();
+    await write({
+      progress: `Ending the session “${nameOf(session)}”`,
+      done: () => `The session “${nameOf(session)}” has ended.`,
+      failed: 'Not ended',
+      send: async () => (await ask(`session/destroy/${session.id}`, { method: 'PUT' })).data,
+      isDone: async () => (await ask(`cluster/sessions?consistent&id=${session.id}`)).data.sessions.length === 0,
+    });
+    view.again();
   }
 
   /** @param {SessionRow} session */
@@ -74,7 +66,6 @@ export function sessions(view, only) {
       'div.box.bad',
       { tabindex: -1 },
       h('p', {}, h('strong', {}, `End “${nameOf(session)}”? `), effect(session)),
-      h('p', { role: 'alert' }, failure),
       h(
         'div.actions',
         {},
@@ -84,8 +75,11 @@ export function sessions(view, only) {
     );
   }
 
-  /** @param {SessionRow} session */
-  function row(session) {
+  /**
+   * @param {SessionRow} session
+   * @param {string[]} writable the hosts whose sessions the visitor may end
+   */
+  function row(session, writable) {
     const { id, node, locks } = session;
     const isAsked = asked === id;
     const named = only || isAsked ? locks : locks.slice(0, NAMED_MAX);
@@ -95,7 +89,7 @@ export function sessions(view, only) {
       cells: [
         [link('sessions', id, nameOf(session)), ' on ', link('hosts', node), h('span.said', {}, lifetime(session))],
         [
-          named.map(({ key }) => h('div.mono', {}, key === '<hidden>' ? key : link('keys', key))),
+          named.map(({ key }) => h('div.mono', {}, key === '<hidden>' ? key : roughKeyLink(key))),
           (isCut || locks.length === 0) && h('span.said', {}, `Holds ${isCut ? lockCount(session) : 'no locks'}.`),
           isAsked ? question(session) : writable.includes(node) && h('div.actions', {}, writes('End…', askFor(id))),
         ],
@@ -103,18 +97,30 @@ export function sessions(view, only) {
     };
   }
 
-  const sort = sorter(view, draw, { Session: nameOf, Locks: ({ locks }) => locks.length });
+  const sort = sorter(view, { Session: nameOf, Locks: ({ locks }) => locks.length });
 
-  function draw() {
+  /** @param {Reader} reader */
+  async function load({ get }) {
+    const path = `cluster/sessions${only || after ? `?${new URLSearchParams(only ? { id: only } : { after })}` : ''}`;
+    const { sessions, more } = /** @type {SessionPage} */ ((await get(path)).data);
+    const hosts = [...new Set(sessions.map(({ node }) => node))];
+    const answers = await allowed(hosts.map((host) => ['session', 'write', host]));
+    const next = more ? sessions[sessions.length - 1].id : '';
+    sessions.sort((a, b) => +!a.locks.length - +!b.locks.length || nameOf(a).localeCompare(nameOf(b)));
+    return { rows: order(sessions), next, writable: hosts.filter((_, at) => answers[at]) };
+  }
+
+  /** @param {Awaited<ReturnType<typeof load>>} data */
+  function draw({ rows, next, writable }) {
     const ofWhole = after || next ? undefined : sort;
     const holders = rows.filter(({ locks }) => locks.length).length;
     const count = `${plural(rows.length, 'session')}${next || after ? ' on this page' : ''}, ${holders} with locks`;
     const one = rows.length ? `Session ${only}` : 'This session has ended';
-    view.show(
+    const shown = (ofWhole?.sorted(rows) ?? rows).map((session) => row(session, writable));
+    return [
       only && h('p.path', {}, link('sessions', '', 'Sessions')),
       title(only ? one : rows.length || after ? count : 'There are no sessions'),
-      rows.length > 0 &&
-        table('Sessions', [['Session'], ['Locks', 'full']], (ofWhole?.sorted(rows) ?? rows).map(row), ofWhole),
+      rows.length > 0 && table('Sessions', [['Session'], ['Locks', 'full']], shown, ofWhole),
       !only && rows.length === 0 && h('p', {}, 'An application creates a session to hold locks on keys.'),
       h(
         'div.actions',
@@ -122,19 +128,8 @@ export function sessions(view, only) {
         after && button('First page', () => (location.hash = view.at({ after: '' }))),
         next && button('Next page', () => (location.hash = view.at({ after: next }))),
       ),
-    );
+    ];
   }
 
-  const again = live(
-    view,
-    () => `cluster/sessions${only || after ? `?${new URLSearchParams(only ? { id: only } : { after })}` : ''}`,
-    async (/** @type {{ sessions: SessionRow[], more: boolean }} */ { sessions, more }) => {
-      const hosts = [...new Set(sessions.map(({ node }) => node))];
-      const answers = await allowed(hosts.map((Segment) => ({ Resource: 'session', Access: 'write', Segment })));
-      writable = hosts.filter((_, at) => answers[at]);
-      next = more ? sessions[sessions.length - 1].id : '';
-      rows = order(sessions.sort((a, b) => +!a.locks.length - +!b.locks.length || nameOf(a).localeCompare(nameOf(b))));
-      draw();
-    },
-  );
+  return live(view, load, draw);
 }

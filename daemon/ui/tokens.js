@@ -3,9 +3,11 @@
  * token would contain one.
  */
 
-import { access } from './access.js';
-import { ask, probe, session } from './api.js';
+import { openCluster } from './access.js';
+import { ask } from './api.js';
 import { h, link, plural, searchField, sorter, table, title } from './dom.js';
+import { freshness } from './freshness.js';
+import { live } from './live.js';
 import { tokenName, who } from './sign_in.js';
 import { when } from './time.js';
 
@@ -15,61 +17,61 @@ const ROWS_MAX = 200;
  * @param {View} view
  * @param {string} name that of a policy; empty: the list of everything
  */
-export async function tokens(view, name) {
-  const [{ mode }] = await Promise.all([who(), probe()]);
-  if (mode === 'off') return access(view);
-  const path = h(
-    'p.path',
-    {},
-    link('access', '', 'Access'),
-    name && [' / ', link('tokens', '', 'Tokens and policies')],
-  );
-  if (session.outage) {
-    addEventListener('outage', () => dispatchEvent(new Event('identity')), { signal: view.signal });
-    return view.show(path, title('Tokens and policies need a leader'), h('p', {}, 'This page updates automatically.'));
+export function tokens(view, name) {
+  /** @param {Reader} reader */
+  async function load({ signal }) {
+    if ((await who()).mode === 'off') return 'open';
+    if (freshness.cluster?.cause === 'no-leader') return 'no-leader';
+    const get = async (/** @type {string} */ what) => (await ask(`acl/${what}`, { signal })).data;
+    /** @type {[Token[], Role[], Policy[]]} */
+    const [all, roles, policies] = await Promise.all([get('tokens?hide-secrets'), get('roles'), get('policies')]);
+    all.sort((a, b) => tokenName(a).localeCompare(tokenName(b)));
+    /** @type {Policy | null} */
+    const chosen = policies.some(({ Name }) => Name === name) ? await get(`policy/name/${name}`) : null;
+    return { all, roles, policies, chosen };
   }
-  const get = async (/** @type {string} */ what) => (await ask(`acl/${what}`, { signal: view.signal })).data;
-  /** @type {[Token[], Role[], Policy[]]} */
-  const [all, roles, policies] = await Promise.all([get('tokens?hide-secrets'), get('roles'), get('policies')]);
-  all.sort((a, b) => tokenName(a).localeCompare(tokenName(b)));
-  if (!name) return list(view, path, all, roles, policies);
-  if (!policies.some(({ Name }) => Name === name)) return view.show(path, title(`Policy ${name} not found`));
-  view.show(path, policy(await get(`policy/name/${name}`), all, roles));
+
+  return live(view, load, (data) => {
+    if (data === 'open') return openCluster();
+    const above = name && [' / ', link('tokens', '', 'Tokens and policies')];
+    const path = h('p.path', {}, link('access', '', 'Access'), above);
+    if (data === 'no-leader') return [path, title('Tokens and policies need a leader')];
+    const { all, roles, policies, chosen } = data;
+    if (!name) return [path, list(view, all, roles, policies)];
+    return [path, chosen ? policy(chosen, all, roles) : title(`Policy ${name} not found`)];
+  });
 }
 
 /**
  * @param {View} view
- * @param {Child} path
  * @param {Token[]} all
  * @param {Role[]} roles
  * @param {Policy[]} policies
  */
-function list(view, path, all, roles, policies) {
-  const search = searchField(view, 'Search tokens by description, accessor ID, policy or role', draw);
+function list(view, all, roles, policies) {
+  const search = searchField(view, 'Search tokens by description, accessor ID, policy, role or identity');
   const ofRoles = roles.map((role) => ({ key: role.Name, cells: [role.Name, grants(role)] }));
   const ofPolicies = policies.map(({ Name, Description }) => ({
     key: Name,
     cells: [link('tokens', Name), Description],
   }));
-  const sort = sorter(view, draw, { Token: tokenName });
-  function draw() {
-    const fits = search.matcher();
-    const found = all.filter((token) => {
-      const { AccessorID, Policies = [], Roles = [] } = token;
-      return [tokenName(token), AccessorID, ...[...Policies, ...Roles].map(({ Name }) => Name)].some(fits);
-    });
-    view.show(
-      path,
-      title(`${plural(all.length, 'token')}, ${policies.length} ${policies.length === 1 ? 'policy' : 'policies'}`),
-      h('p.quiet', {}, 'Secrets are never shown. To change permissions, use ', h('code', {}, 'konsulctl acl'), '.'),
-      search.field,
-      tokenTable(sort.sorted(found), sort),
-      roles.length > 0 && [h('h2', {}, 'Roles'), table('Roles', [['Role'], ['Granted through']], ofRoles)],
-      h('h2', {}, 'Policies'),
-      table('Policies', [['Policy'], ['Description', 'full']], ofPolicies),
-    );
-  }
-  draw();
+  const sort = sorter(view, { Token: tokenName });
+  const fits = search.matcher();
+  const found = all.filter((token) => {
+    const { AccessorID, Policies = [], Roles = [], ServiceIdentities = [], NodeIdentities = [] } = token;
+    const names = [...Policies, ...Roles].map(({ Name }) => Name);
+    const identities = [...ServiceIdentities.map((it) => it.ServiceName), ...NodeIdentities.map((it) => it.NodeName)];
+    return [tokenName(token), AccessorID, ...names, ...identities].some(fits);
+  });
+  return [
+    title(`${plural(all.length, 'token')}, ${policies.length} ${policies.length === 1 ? 'policy' : 'policies'}`),
+    h('p.quiet', {}, 'Secrets are never shown. To change permissions, use ', h('code', {}, 'konsulctl acl'), '.'),
+    search.field,
+    tokenTable(sort.sorted(found), sort),
+    roles.length > 0 && [h('h2', {}, 'Roles'), table('Roles', [['Role'], ['Granted through']], ofRoles)],
+    h('h2', {}, 'Policies'),
+    table('Policies', [['Policy'], ['Description', 'full']], ofPolicies),
+  ];
 }
 
 /**

@@ -7,6 +7,8 @@ interface View {
   signal: AbortSignal;
   /** The parameters in the address, such as a search. */
   query: URLSearchParams;
+  /** Whether the name in the address stands for all keys that begin with it. */
+  isPrefix: boolean;
   /** The address of this view with other parameters. An empty one is left out. */
   at(parameters: Record<string, string>): string;
   /** Changes the parameters in the address, so that "back" leads here again. */
@@ -15,6 +17,31 @@ interface View {
   show(...children: Child[]): void;
   /** Shows why the view cannot be drawn. */
   fail(error: unknown): void;
+  /** Draws the last data again. */
+  redraw(): void;
+  /** Loads the data again at once. */
+  again(): void;
+}
+
+/** Reads the data of one refresh of a view. */
+interface Reader {
+  /** Reads the main response of the view. After the first time, it waits for a change. */
+  watch(path: string): Promise<Answer<any>>;
+  get(path: string): Promise<Answer<any>>;
+  signal: AbortSignal;
+}
+
+/** A write, with the words for its outcomes. */
+interface Write {
+  /** Such as "Saving it". */
+  progress: string;
+  done(): Child;
+  /** Such as "Not saved". */
+  failed: string;
+  /** Returns whether the condition of the write has held. */
+  send(): Promise<boolean>;
+  /** Asks the leader whether the data is as the write would leave it. */
+  isDone(): Promise<boolean>;
 }
 
 type StateKind = 'bad' | 'warn' | 'good' | 'unknown';
@@ -28,6 +55,7 @@ interface RequestOptions {
   method?: string;
   body?: BodyInit;
   signal?: AbortSignal;
+  token?: string;
   /** Whether the answer comes from a linked datacenter, and so says nothing about the leader of this one. */
   isLinked?: boolean;
 }
@@ -44,14 +72,18 @@ interface Answer<T> {
   filtered: boolean;
   /** The index to wait for, or 0 if the answer has none. */
   index: number;
+  headers: Headers;
+  /** Why the data may be old. */
+  outage: Outage | null;
 }
 
-/** While it lasts, nothing can be changed. */
+/** A reason why data may be out of date. */
 interface Outage {
   /** The time of the newest data. */
   since: number;
-  /** Whether not even this node answers. */
-  silent: boolean;
+  cause: 'silent' | 'no-leader' | 'cut-off' | 'link' | 'failure';
+  /** The error, if a request has failed. */
+  text?: string;
 }
 
 interface Writer {
@@ -72,8 +104,6 @@ interface OldValue {
 
 interface Change {
   key: string;
-  /** The key, if it is not UTF-8. */
-  key_base64?: string;
   index: number;
   time: number;
   writer: Writer;
@@ -87,10 +117,12 @@ interface Change {
 /** What one client changed within a minute in one top-level folder, or deleted at once. */
 interface ChangeGroup {
   keys: number;
+  /** How many of them are new, if others were changed. */
+  created?: number;
   /** The first ones. */
   names: string[];
   folder: string;
-  oldest: { index: number; key: string; key_base64?: string };
+  oldest: { index: number; key: string };
 }
 
 interface KeyHistory {
@@ -125,7 +157,7 @@ interface Problem {
 
 interface Problems {
   /** The answer in one sentence. */
-  headline?: string;
+  headline: string;
   /** Maintenance that hurts nobody. */
   planned?: Problem[];
   /** What the visitor may not see. */
@@ -176,6 +208,7 @@ interface Entry {
   time: number | null;
   writer: Writer | null;
   lock: string | null;
+  without_history?: true;
 }
 
 /** Of a key in a linked datacenter, only the name is known. */
@@ -201,6 +234,7 @@ interface ServiceRow {
   critical: number;
   standby: number;
   unchecked?: true;
+  failing_since?: number;
   tags: string[];
 }
 
@@ -210,6 +244,9 @@ interface HostRow {
   status: string;
   services: number;
   kind: 'server' | 'agent' | 'external';
+  silent: boolean;
+  /** The applications that an agent was granted. */
+  apps?: string[];
   unchecked?: true;
   /** Only of agents. */
   version?: string;
@@ -232,6 +269,24 @@ interface Instance {
   Service: { ID: string; Service: string; Address: string; Port: number; Tags: string[] | null; Meta: Metadata };
   Checks: Check[];
   State: 'active' | 'standby' | 'failed' | 'maintenance' | 'stopped';
+  FailingSince?: number;
+}
+
+interface RestartImpact {
+  quorum: 'no_vote' | 'kept' | 'lost' | 'at_risk' | 'unknown';
+  services: { name: string; others: number; interrupted: string[] }[];
+  obstacle: string | null;
+}
+
+interface Settings {
+  /** `files`: the upgrade is not finalized, so the cluster stores none yet. */
+  source: 'cluster' | 'files';
+  settings: { name: string; value: string | null; secret: boolean; host?: string }[];
+}
+
+interface SessionPage {
+  sessions: SessionRow[];
+  more: boolean;
 }
 
 interface SessionRow {
@@ -289,6 +344,9 @@ interface Backups {
   /** What the last successful test has read back. */
   restorable?: { from: string; until: string };
   failures?: { kind: string }[];
+  servers?: object[];
+  shared_directory?: string;
+  saved_by_host?: { location: string; on_local_disk: boolean }[];
 }
 
 /** The sources of the permissions of a token or a role. */
@@ -317,12 +375,8 @@ interface Policy {
   Datacenters?: string[];
 }
 
-interface Permission {
-  Resource: string;
-  Access: string;
-  Segment: string;
-  Allow?: boolean;
-}
+/** `key_prefix` as the resource stands for every key that begins with the name. */
+type Permission = [resource: string, access: string, name?: string];
 
 interface RefusedRequest {
   accessor: string;

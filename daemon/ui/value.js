@@ -81,3 +81,11 @@ export function by(writer, kind = '') {
       return kind === 'deleted' ? 'session end' : 'unknown';
   }
 }
+
+/**
+ * Says what a change, or a group of changes, has done.
+ *
+ * @param {Change} change
+ */
+export const kindOfChange = ({ kind, group }) =>
+  group?.created ? `${group.keys - group.created} changed, ${group.created} created` : kind;

@@ -40,6 +40,7 @@ declare -A NEEDS=(
   [demo]=$STAGES
   [scripts]="$STAGES bats curl dig jq nft mkfs.ext4 python3 age faketime openssl cc debugedit"
   [ui]="$STAGES npm chromium"
+  [ui-variations]="$STAGES npm chromium"
   [alerts]=promtool
   [monitoring]="$STAGES mkfs.ext4 python3 npm prometheus promtool amtool"
   [runbooks]="$STAGES python3 age curl jq"

@@ -35,7 +35,7 @@ export async function backups(cluster, browser) {
   await visit.page.reload();
   await visit.text(destination.location);
   await visit.text('Encrypted with age');
-  await visit.text(/from .*08:00 to .*09:00/);
+  await visit.text(/from .*08:00:00 UTC to .*09:00:00 UTC/);
   await visit.close();
   await context.close();
 }

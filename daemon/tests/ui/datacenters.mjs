@@ -36,7 +36,7 @@ export async function datacenters(cluster, browser) {
 
   // Only what both the token and the link allow is listed.
   await menu.selectOption('west');
-  await visit.heading('The only service is healthy');
+  await visit.heading('The only service that you may see is healthy');
   assert.deepEqual(await listed(), ['shop']);
   await inspect(visit, 'linked-services');
   await visit.click('shop', 'link');
@@ -66,11 +66,11 @@ export async function datacenters(cluster, browser) {
   await visit.page.goto(`${ui}dc1/nodes/n1/health-checks`);
   await visit.text('If you restart this host');
   await visit.page.goto(`${ui}west/services`);
-  await visit.heading('The only service is healthy');
+  await visit.heading('The only service that you may see is healthy');
 
   // During a cut, known data stays with its time, and the own datacenter is not affected.
   await other.env('stop');
-  await visit.text(/^Showing data of west as of/);
+  await visit.text(/west (has no leader|cannot be reached)/);
   await visit.heading(/^Service health has been unknown since/);
   assert.deepEqual(await listed(), ['shop']);
   await inspect(visit, 'linked-cut');
@@ -83,9 +83,9 @@ export async function datacenters(cluster, browser) {
   assert.equal(await visit.page.locator('#outage p').count(), 0);
 
   await visit.page.goto(`${ui}#/services/?dc=west`);
-  await visit.text(/^Showing data of west as of/);
+  await visit.text(/west (has no leader|cannot be reached)/);
   await other.env('start');
-  await visit.heading('The only service is healthy');
+  await visit.heading('The only service that you may see is healthy');
   assert.equal(await visit.page.locator('#outage p').count(), 0);
 
   await cluster.ctl(['cluster', 'unlink', 'west']);

@@ -30,7 +30,6 @@ export async function deletion(cluster, browser) {
   await visit.click(`Delete ${counted(KEYS + 1)}`);
   await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 2)}?`);
   await visit.text('Nothing was deleted, because another client has just changed this.');
-  await confirm();
   await visit.click(`Delete ${counted(KEYS + 2)}`);
   await visit.text(`${counted(KEYS + 2)} deleted.`);
   assert.equal(await cluster.ctl(['kv', 'export', 'app/many/']), '');

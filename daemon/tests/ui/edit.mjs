@@ -66,11 +66,13 @@ export async function edit(cluster, browser) {
   // Where no history is kept, the page writes all the same.
   await cluster.ctl(['kv', 'forget', 'secret/', '--recurse', '--always']);
   await open('secret/color', 'blue');
+  await visit.click('Reveal');
   await visit.page.getByRole('textbox', { name: 'Value' }).fill('green');
   await visit.click('Save');
   await visit.text('“secret/color” saved.');
   await visit.click('Delete…');
   await visit.text('This cannot be undone');
+  visit.mayFail = true;
   await visit.click('Delete');
   await visit.text('“secret/color” deleted.');
   await visit.close();

@@ -1,8 +1,8 @@
 import assert from 'node:assert/strict';
 import { Visit, newContext } from './support.mjs';
 
-/** The number of requests for the first visit, without the blocking queries that follow. */
-const REQUESTS_MAX = 40;
+/** The number of files for the first visit. */
+const REQUESTS_MAX = 45;
 
 export async function failing_check(cluster, browser) {
   const check = { TTL: '1h', Status: 'passing' };
@@ -10,7 +10,7 @@ export async function failing_check(cluster, browser) {
   const context = await newContext(browser);
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/`);
   assert.ok(visit.page.url().endsWith('/ui/'), 'a browser is redirected');
-  const requests = visit.requests.filter((url) => !url.includes('index='));
+  const requests = visit.requests.filter((url) => !url.includes('/v1/'));
   assert.ok(requests.length <= REQUESTS_MAX, requests.join(' '));
   assert.ok(!requests.some((url) => url.includes('runbook')), 'runbooks are loaded on demand');
   await visit.server(/^n\d leader Healthy\s*Lag\s*none\s*Disk\s*writable$/);

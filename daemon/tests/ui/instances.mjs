@@ -23,17 +23,18 @@ export async function instances(cluster, browser) {
   await row('Healthy cart 3 of 3');
   // Only the hosts fail, so the list of problems does not contain the service.
   await Promise.all(HOSTS.slice(1).map((host) => register(host, 'critical')));
-  await row('Degraded cart 1 of 3');
+  await row(/^Degraded cart since .* 1 of 3/);
   await visit.heading(/degraded$/);
 
   await visit.click('cart', 'link');
   await visit.click('cart #1 on cart2', 'link');
   await visit.heading('cart #1 on cart2');
   const facts = await visit.page.getByRole('definition').allTextContents();
-  assert.deepEqual(facts, ['Excluded', '10.0.1.2:8080', 'v2 <b>canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
+  assert.match(facts.shift(), /^Excludedsince /);
+  assert.deepEqual(facts, ['10.0.1.2:8080', 'v2 <b>canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
   assert.deepEqual(await visit.page.locator('.tag').allTextContents(), ['v2', '<b>canary']);
   await row('Critical Host: ping no route to host');
-  await row('Passing cart: HTTP GET /health: 200 OK');
+  await row('Passing cart (cart #1): HTTP GET /health: 200 OK');
   await inspect(visit, 'instance');
 
   // A standby on a failing host cannot take over, and a ready one must not be removed.
@@ -48,7 +49,7 @@ export async function instances(cluster, browser) {
     await cluster.ask('PUT', 'catalog/register', { Node, SkipNodeUpdate: true, Checks: [waiting] });
   await visit.click('cart', 'link');
   await row(/^Standby cart #1 on cart1 .*Waiting for its lock\.$/);
-  await row(/^Excluded cart #1 on cart2 .*no route to host.*Remove this instance/);
+  await row(/^Excluded since .* cart #1 on cart2 .*no route to host.*Remove this instance/);
   await visit.click('cart #1 on cart2', 'link');
 
   await Promise.all(HOSTS.map((Node) => cluster.ask('PUT', 'catalog/deregister', { Node })));

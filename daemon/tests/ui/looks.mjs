@@ -18,6 +18,7 @@ const VIEWS = {
   edit: ['edit/app/shop/database', /^Edit/],
   delete: ['delete/app/shop/', /^Delete/],
   changes: ['changes/app/', /^Changes/],
+  settings: ['settings/', /settings/],
   access: ['access/', /^Anyone/],
 };
 

@@ -12,13 +12,15 @@ export async function search(cluster, browser) {
   await visit.text('2 of 3 keys');
   const found = visit.page.getByRole('table', { name: 'Search results' }).getByRole('link');
   assert.deepEqual(await found.allTextContents(), ['eu/SMTP-relay', 'us/backup_smtp']);
-  assert.equal(visit.requests.filter((url) => url.includes('/v1/kv/')).length, 1, 'the names are read once');
+  assert.ok(visit.requests.filter((url) => url.includes('/v1/kv/')).length < 4, 'not for each letter');
   await inspect(visit, 'search');
+  await cluster.ask('PUT', 'kv/mail/asia/smtp', 1);
+  await visit.text('3 of 4 keys');
 
   await visit.click('us/backup_smtp', 'link');
   await visit.heading('backup_smtp');
   await visit.page.goBack();
-  await visit.text('2 of 3 keys');
+  await visit.text('3 of 4 keys');
   await field.clear();
   await visit.page.getByRole('row', { name: 'eu/ Prefix' }).waitFor();
   await visit.close();

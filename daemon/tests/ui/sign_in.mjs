@@ -45,9 +45,8 @@ export async function sign_in(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'app/color', 'blue']);
   const context = await newContext(browser);
   const address = `${cluster.nodes[0].http}/ui/`;
-  const first = await Visit.open(context, `${address}#/keys/`);
+  const first = await Visit.open(context, `${address}#/access/`);
   await cluster.ctl(['acl', 'enable', '--watch']);
-  await first.click('Access', 'link');
   await first.page.getByLabel('Token').waitFor();
   await first.text('Access control is in watch mode');
   await cluster.ctl(['acl', 'enable']);
@@ -62,13 +61,12 @@ export async function sign_in(cluster, browser) {
   await first.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
   await first.click('Sign in');
   await first.text('This token is unknown or has expired');
-  first.mayFail = false;
   await first.page.getByLabel('Token').fill(token);
   await first.click('Sign in');
   await first.heading('You are signed in as team-shop');
   assert.ok(!(await context.cookies()).length && !first.requests.some((url) => url.includes(token)));
 
-  const second = await Visit.open(context, `${address}#/access/`);
+  const second = await Visit.open(context, `${address}#/access/`, { mayFail: true });
   await second.heading('You are signed in as team-shop');
   await second.page.goto(`${address}#/keys/app/color`);
   await second.page.getByRole('region', { name: 'Value' }).getByText('blue').waitFor();
@@ -89,25 +87,21 @@ export async function sign_in(cluster, browser) {
   // A tunnel that leads to another cluster must not carry the token there.
   const other = await Visit.open(context, `${address}#/access/`);
   await other.heading('You are signed in as team-shop');
-  await other.page.route('**/v1/acl/mode', async (route) => {
-    const response = await route.fetch();
-    await route.fulfill({ response, json: { ...(await response.json()), cluster_mark: 'another' } });
-  });
+  await other.page.goto(`${address}runbooks/`);
+  await other.page.route('**/v1/acl/mode', (route) => route.fulfill({ json: { mode: 'on', cluster_mark: 'another' } }));
   const tokens = [];
   other.page.on('request', (request) => tokens.push(request.headers()['x-consul-token']));
-  await other.page.reload();
-  await other.heading('Sign in');
+  await other.page.goto(address);
+  await other.heading('This address now points to a different cluster');
   assert.deepEqual([...new Set(tokens)], [undefined]);
   await other.close();
 
   const id = await first.page.locator('dd .mono').textContent();
   await first.page.goto(`${address}#/keys/app/color`);
   await first.heading('color');
-  first.mayFail = second.mayFail = true;
   await cluster.ctl(['acl', 'token', 'delete', id]);
   await first.page.goto(`${address}#/keys/app/`);
   await first.heading('Your token is unknown or has expired');
-  await first.click('Use another token', 'link');
   await first.page.getByLabel('Token').waitFor();
   await Promise.all([first.close(), second.close()]);
   await withDefaultToken(cluster, context, address);

@@ -6,6 +6,7 @@ import { accessSync, appendFileSync, chmodSync, constants, existsSync, mkdtempSy
 import { tmpdir } from 'node:os';
 import { delimiter, join } from 'node:path';
 import { Readable } from 'node:stream';
+import { setTimeout } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
 import { promisify } from 'node:util';
 import { chromium } from 'playwright-core';
@@ -56,10 +57,15 @@ export class Cluster {
     return other.start();
   }
 
+  /** Returns the hosts with their present process ids, agents included. */
+  async processes() {
+    return JSON.parse(await this.env('json')).nodes;
+  }
+
   /** Joins one more host as an agent, and returns its name. */
   async addAgent() {
     await this.env('add');
-    const host = JSON.parse(await this.env('json')).nodes.at(-1);
+    const host = (await this.processes()).at(-1);
     await this.ctl(['cluster', 'join', '-'], await this.ctl(['cluster', 'generate-token', '--role', 'agent']), host);
     return host.name;
   }
@@ -79,11 +85,17 @@ export class Cluster {
     return (await running).stdout.trim();
   }
 
-  /** Sends a request to n1, which must succeed, and returns the text of the answer. */
-  async ask(method, path, body) {
+  /** Runs konsulctl as a client of n1. */
+  async ctlWithToken(token, words) {
+    const env = { ...process.env, KONSUL_HTTP_ADDR: this.nodes[0].http, KONSUL_HTTP_TOKEN: token };
+    return (await run(join(this.dir, 'bin/konsulctl'), words, { env })).stdout;
+  }
+
+  /** Sends a request, which must succeed, and returns the text of the answer. */
+  async ask(method, path, body, http = this.nodes[0].http) {
     const headers = this.token ? { 'X-Consul-Token': this.token } : {};
     const request = { method, headers, body: body && JSON.stringify(body) };
-    const answer = await fetch(`${this.nodes[0].http}/v1/${path}`, request);
+    const answer = await fetch(`${http}/v1/${path}`, request);
     const text = await answer.text();
     assert.ok(answer.ok, `${method} ${path}: ${answer.status} ${text}`);
     return text;
@@ -130,17 +142,52 @@ function found(program) {
   return path;
 }
 
+export const ARGUMENTS = [
+  '--disable-background-networking',
+  '--disable-component-update',
+  '--disable-sync',
+  '--no-first-run',
+];
+
 export const launch = (options = {}) =>
   chromium.launch({
     executablePath: found('chromium'),
     headless: true,
     chromiumSandbox: process.getuid() !== 0,
-    args: ['--disable-background-networking', '--disable-component-update', '--disable-sync', '--no-first-run'],
+    args: ARGUMENTS,
     ...options,
   });
 
 export const newContext = (browser, options = {}) =>
   browser.newContext({ viewport: { width: 1200, height: 800 }, timezoneId: 'UTC', ...options });
+
+/** Repeats a check until it passes, and throws its last error after a minute. */
+export async function eventually(check) {
+  const end = Date.now() + 60_000;
+  for (;;) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > end) throw error;
+    }
+    await setTimeout(250);
+  }
+}
+
+/** Runs a journey. A fault before a timeout is usually its cause, so it is reported first, with what each tab shows. */
+export async function withFaults(journey) {
+  Visit.unclosed.clear();
+  try {
+    await journey();
+  } catch (cause) {
+    const lines = [];
+    for (const { page, faults } of Visit.unclosed) {
+      lines.push(...faults, page.url(), (await page.locator('body').innerText()).slice(0, 1_000));
+      await page.close();
+    }
+    throw new Error(`${lines.join('\n')}\nand then: ${cause.stack}`);
+  }
+}
 
 /** A tab of a user. `mayWrite` and `mayFail` say what is expected of the page at the moment. */
 export class Visit {
@@ -152,15 +199,17 @@ export class Visit {
   mayWrite = false;
   mayFail = false;
 
-  static async open(context, address) {
-    const visit = new Visit();
+  static async open(context, address, expectations = {}) {
+    const visit = Object.assign(new Visit(), expectations);
     Visit.unclosed.add(visit);
     visit.page = await context.newPage();
-    visit.page.setDefaultTimeout(30_000);
+    visit.page.setDefaultTimeout(60_000);
     const { host } = new URL(address);
     visit.page.on('console', (message) => {
       const isAnswer = message.text().startsWith('Failed to load resource');
-      if (!(visit.mayFail && isAnswer)) visit.faults.push(message.text());
+      // The page polls, so any request may meet an election, or a change of access control. It then asks again.
+      const isPassing = /status of 5\d\d/.test(message.text()) || message.location().url.includes('/acl/');
+      if (!(isAnswer && (visit.mayFail || isPassing))) visit.faults.push(message.text());
     });
     visit.page.on('pageerror', (error) => visit.faults.push(String(error)));
     visit.page.on('request', (request) => {
@@ -205,11 +254,11 @@ export class Visit {
     assert.equal(await read(), text);
   }
 
-  /** Signs in on the view "Access". */
-  async signIn(token) {
-    await this.page.getByLabel('Token').fill(token);
+  /** Signs in with the form on the page, and waits for the heading that follows. */
+  async signIn(token, heading = /^You are signed in/) {
+    await this.page.getByLabel('Token', { exact: true }).fill(token);
     await this.click('Sign in');
-    await this.heading(/^You are signed in/);
+    await this.heading(heading);
   }
 
   async close() {

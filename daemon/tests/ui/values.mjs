@@ -10,9 +10,18 @@ export async function values(cluster, browser) {
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/keys/shown/password`);
   const value = visit.page.getByRole('region', { name: 'Value', exact: true });
   await visit.text('The value may be a secret.');
-  assert.doesNotMatch(await visit.page.locator('main').innerText(), /first-one|second-one/);
+  const isCovered = async () => assert.doesNotMatch(await visit.page.content(), /first-one|second-one/);
+  await visit.click('Restore previous value…');
+  await visit.text('Restore this value?');
+  await isCovered();
   await visit.click('Reveal');
   await value.getByText('second-one').waitFor();
+  await visit.click('shown', 'link');
+  await visit.page.getByRole('row', { name: /^password Hidden/ }).waitFor();
+  await isCovered();
+  await visit.page.goto(`${cluster.nodes[0].http}/ui/#/edit/shown/password`);
+  await visit.heading('Edit “password”');
+  await isCovered();
 
   await visit.page.goto(`${cluster.nodes[0].http}/ui/#/keys/shown/limits`);
   await visit.click('Format JSON');

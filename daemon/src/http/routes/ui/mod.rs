@@ -65,10 +65,11 @@ const DOMAIN_PLACEHOLDER: &str = "DOMAIN";
 
 /// The files that pages load, by name.
 const FILES: &[(&str, &str)] = files!["daemon/ui":
-    "access.js" "api.js" "app.js" "backups.js" "changes.js" "datacenter.js" "delete.js" "diff.js" "dom.js"
-    "edit.js" "host.js" "hosts.js" "icon.svg" "instance.js" "key.js" "live.js" "menu.js" "narrow.css"
-    "overview.js" "parts.css" "prefix.js" "runbook.js" "servers.js" "service.js" "services.js" "sessions.js"
-    "sign_in.js" "style.css" "time.js" "tokens.js" "value.js"
+    "access.js" "api.js" "app.js" "backups.js" "changes.js" "datacenter.js" "delete.js" "denied.js" "diff.js"
+    "dom.js" "edit.js" "freshness.js" "host.js" "hosts.js" "icon.svg" "instance.js" "key.js" "live.js" "menu.js"
+    "name.js" "narrow.css" "outage.js" "overview.js" "parts.css" "prefix.js" "restore.js" "runbook.js"
+    "secret.js" "servers.js" "service.js" "services.js" "sessions.js" "settings.js" "sign_in.js" "style.css"
+    "time.js" "token.js" "tokens.js" "value.js" "write.js"
 ];
 
 static UI_ASSETS: LazyLock<UiAssets> = LazyLock::new(UiAssets::new);
@@ -147,7 +148,11 @@ fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
         };
         return Ok(asset_response(request, runbook, value::MIME_HTML, value::NO_CACHE));
     }
-    if let Some(view) = bookmarks::view_address(request.uri.path(), request.datacenter) {
+    if path == "runbooks" {
+        return Ok(redirect(HeaderValue::from_static("runbooks/")));
+    }
+    let query = request.uri.query().unwrap_or_default();
+    if let Some(view) = bookmarks::view_address(request.uri.path(), query, request.datacenter) {
         return Ok(redirect(headers::text_value(&view)));
     }
     let Some((file, content_type)) = UI_ASSETS.find(path) else {
