@@ -1,10 +1,10 @@
 //! The times that keep two holders apart. `daemon/docs/internals/holders.md` has the argument.
 //!
 //! A holder relies on its lock for `trust` after it has sent its last successful renewal, and then needs `stop_time` to stop its work. The
-//! session existed at that renewal, so however it ends, one inequality suffices:
+//! servers keep others from its key for two TTLs after that renewal, however the lock ends, so one inequality suffices:
 //!
 //! ```text
-//! time from the end of the session until the next holder starts  ≥  trust + stop_time + KILL_MARGIN
+//! 2 × TTL of the session  ≥  trust + stop_time + KILL_MARGIN
 //! ```
 
 use rustix::time::{ClockId, clock_gettime};
@@ -12,7 +12,7 @@ use std::{ops::Add, time::Duration};
 
 /// Time for SIGKILL to take effect.
 const KILL_MARGIN: Duration = Duration::from_secs(1);
-/// Servers cap a lock delay at this time. The next holder of a service waits for the rest itself.
+/// Servers cap a lock delay at this time.
 pub(super) const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The shortest TTL that every server accepts.
 pub(super) const TTL_MIN: Duration = Duration::from_secs(10);
@@ -29,17 +29,22 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Returns the time after the end of a session by which its holder has stopped.
+    /// Returns the time after a renewal by which its holder has stopped.
     pub(super) fn stops_within(self) -> Duration {
         self.trust + self.stop_time + KILL_MARGIN
     }
 
+    /// Returns the lock delay that covers the stop before cluster version 8.
     pub(super) fn lock_delay(self) -> Duration {
         self.stops_within().min(LOCK_DELAY_MAX)
     }
 
-    /// Servers end a session after two TTLs. It has to outlast `trust`, and any further time would only delay a takeover.
     pub(super) fn session_ttl(self) -> Duration {
+        (self.stops_within() / 2).max(TTL_MIN)
+    }
+
+    /// Returns the TTL of a session with a lock delay. It only has to outlast `trust`, and any further time would delay a takeover.
+    pub(super) fn session_ttl_with_lock_delay(self) -> Duration {
         (self.trust / 2 + RENEWAL_INTERVAL).max(TTL_MIN)
     }
 }
@@ -83,21 +88,21 @@ impl Add<Duration> for Uptime {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::child, super::holder, *};
+    use super::{super::command, super::holder, *};
 
     #[test]
-    fn with_the_defaults_the_lock_delay_covers_a_stop_and_a_power_cut_costs_less_than_45_s() {
-        for lease in [child::LEASE, holder::LEASE] {
-            assert!(lease.lock_delay() > lease.trust + lease.stop_time, "{lease:?}");
-            assert!(2 * lease.session_ttl() + lease.lock_delay() < Duration::from_secs(45), "{lease:?}");
+    fn with_the_defaults_a_power_cut_costs_24_s() {
+        for lease in [command::LEASE, holder::LEASE] {
+            assert_eq!(2 * lease.session_ttl(), Duration::from_secs(24), "{lease:?}");
         }
     }
 
     #[test]
-    fn a_session_outlasts_the_trust_of_its_holder() {
+    fn a_session_outlasts_the_work_of_its_holder() {
         for seconds in [10, 11, 19, 45, 600, 24 * 3600] {
             let lease = Lease { trust: Duration::from_secs(seconds), ..holder::LEASE };
-            assert!(2 * lease.session_ttl() > lease.trust + RENEWAL_INTERVAL, "{lease:?}");
+            assert!(2 * lease.session_ttl() > lease.trust + lease.stop_time, "{lease:?}");
+            assert!(2 * lease.session_ttl_with_lock_delay() > lease.trust + RENEWAL_INTERVAL, "{lease:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ use konsul_api::{
     session::{self, SessionCreated},
     txn::{KvOp, TxnOp, TxnResponse},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{
     cell::{Cell, RefCell},
     time::Duration,
@@ -32,6 +32,8 @@ pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lock that a session has acquired.
 pub(super) struct HeldLock {
     pub(super) key: String,
+    /// Further keys that the session has locked together with `key`.
+    pub(super) former_keys: Vec<String>,
     pub(super) fencing_token: u64,
     /// The value that the key has got.
     pub(super) value: Vec<u8>,
@@ -39,9 +41,17 @@ pub(super) struct HeldLock {
     pub(super) exclusive_until: Option<Uptime>,
 }
 
+impl HeldLock {
+    /// Returns all keys, with the one on which others wait last.
+    fn keys(&self) -> impl Iterator<Item = &String> {
+        self.former_keys.iter().chain([&self.key])
+    }
+}
+
 /// The lock that the previous holder on this host has kept for its restart.
 pub(super) struct InheritedLock {
-    pub(super) key: String,
+    /// The keys that the session may hold.
+    pub(super) keys: Vec<String>,
     pub(super) session: String,
 }
 
@@ -58,7 +68,7 @@ pub(super) enum LockResponse {
         fencing_token: u64,
     },
     HeldByOther,
-    /// The last holder ended a moment ago, and the lock delay has not passed.
+    /// The last holder has lost the key, and may still be working.
     InLockDelay,
     Refused(String),
 }
@@ -76,6 +86,7 @@ pub(super) struct Session<'c> {
     id: RefCell<String>,
     name: String,
     lease: Lease,
+    has_lease_rule: Cell<bool>,
     /// The time when the last request was sent whose response has confirmed the session, and its lock if it has one.
     confirmed_at: Cell<Uptime>,
     context: &'c Context,
@@ -84,8 +95,12 @@ pub(super) struct Session<'c> {
 }
 
 impl<'c> Session<'c> {
+    pub(super) async fn open(name: String, lease: Lease, context: &'c Context) -> anyhow::Result<Self> {
+        Session::open_or_continue(name, lease, None, context).await
+    }
+
     /// Creates a session, unless it can continue that of an inherited lock.
-    pub(super) async fn open(
+    pub(super) async fn open_or_continue(
         name: String,
         lease: Lease,
         inherited: Option<InheritedLock>,
@@ -95,6 +110,7 @@ impl<'c> Session<'c> {
             id: RefCell::default(),
             name,
             lease,
+            has_lease_rule: Cell::new(false),
             confirmed_at: Cell::new(Uptime::now()),
             context,
             urgent_client: context.client.with_servers(context.client.servers().to_vec(), lease.trust / 4),
@@ -122,27 +138,63 @@ impl<'c> Session<'c> {
         self.lease
     }
 
+    /// Returns whether the servers keep others from a key for two TTLs, however its lock ends. That needs cluster version 8. Before, the
+    /// session has a lock delay, which a deletion of the key does not start.
+    pub(super) fn has_lease_rule(&self) -> bool {
+        self.has_lease_rule.get()
+    }
+
     async fn create(&self) -> anyhow::Result<()> {
+        let created = match self.create_with_lease_rule().await {
+            // A server of 1.1.0 refuses the unknown member.
+            Err(error) if error.reason() == Some(ErrorReason::ClusterVersionTooOld) || error.status() == Some(400) => {
+                let ttl = in_seconds(self.lease.session_ttl_with_lock_delay());
+                self.has_lease_rule.set(false);
+                self.create_with(json!({ "TTL": ttl, "LockDelay": in_seconds(self.lease.lock_delay()) })).await
+            }
+            created => created,
+        };
+        created.context("create a session")
+    }
+
+    async fn create_with_lease_rule(&self) -> Result<(), ClientError> {
+        self.create_with(json!({ "TTL": in_seconds(self.lease.session_ttl()), "Lease": true })).await?;
+        self.has_lease_rule.set(true);
+        Ok(())
+    }
+
+    async fn create_with(&self, mut wanted: Value) -> Result<(), ClientError> {
+        wanted["Name"] = json!(self.name);
         // The session has no checks, so that a restart of the answering server does not end it.
-        let wanted = json!({ "Name": self.name, "TTL": in_seconds(self.lease.session_ttl()),
-            "LockDelay": in_seconds(self.lease.lock_delay()), "Behavior": "release", "NodeChecks": [] });
+        wanted["NodeChecks"] = json!([]);
         // If the response is lost, the session that was created expires by itself.
-        let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
-        let created: SessionCreated = self.context.client.send_for_json(&request).await.context("create a session")?;
+        let request = ApiRequest::put("/v1/session/create").bytes(wanted.to_string());
+        let created: SessionCreated = self.context.client.send_for_json(&request).await?;
         self.id.replace(created.id);
         Ok(())
     }
 
-    /// Continues the session of this lock if it has the times of the lease. One from another version or another `--ttl` could free the lock
-    /// before the service has stopped, so a new session then takes its place.
+    /// Replaces a session from before the upgrade was finalized, if that is possible now. It must hold no lock.
+    pub(super) async fn ask_for_lease_rule(&self) {
+        let former = self.id();
+        if !self.has_lease_rule() && self.create_with_lease_rule().await.is_ok() {
+            self.destroy(&former).await;
+        }
+    }
+
+    /// Continues the session of this lock if it is like a new one. One from another version or another `--ttl` could free the lock before
+    /// the service has stopped, so a new session then takes its place.
     async fn inherit(&self, lock: &InheritedLock) -> anyhow::Result<()> {
         let Some(found) = renew_session(&lock.session, &self.context.client).await.context("renew the session")? else {
+            // The service has stopped, so its keys need not stay blocked.
+            for key in &lock.keys {
+                drop(self.release_key(key, &lock.session, &[]).await);
+            }
             return self.create().await;
         };
-        let has_same_times = found.ttl == in_seconds(self.lease.session_ttl())
-            && Duration::from_nanos(found.lock_delay) == self.lease.lock_delay();
-        if has_same_times {
+        if found.lease && found.ttl == in_seconds(self.lease.session_ttl()) {
             self.id.replace(found.id);
+            self.has_lease_rule.set(true);
             return Ok(());
         }
         // An earlier attempt may have moved the lock, although its response was lost.
@@ -158,20 +210,24 @@ impl<'c> Session<'c> {
 
     /// Moves a lock to this session in one transaction, so that no other host gets it in between. Does nothing if the lock is lost.
     async fn take_over(&self, lock: &InheritedLock) -> anyhow::Result<()> {
-        let Some(entry) = self.read(&lock.key).await? else { return Ok(()) };
-        let ops = [("unlock", lock.session.clone()), ("lock", self.id())].map(|(verb, session)| TxnOp {
-            kv: KvOp {
-                verb: verb.to_owned(),
-                key: lock.key.clone(),
-                value: entry.value.clone(),
-                flags: CONSUL_LOCK_FLAGS,
-                session,
-                ..KvOp::default()
-            },
-        });
-        let request = ApiRequest::put("/v1/txn").json(&ops)?;
-        self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?;
+        let mut ops = Vec::new();
+        for key in &lock.keys {
+            let entry = self.read(key).await?;
+            let Some(entry) = entry.filter(|entry| entry.session.as_ref() == Some(&lock.session)) else { continue };
+            ops.push(lock_op("unlock", key, &lock.session, &entry.value));
+            ops.push(lock_op("lock", key, &self.id(), &entry.value));
+        }
+        if !ops.is_empty() {
+            let request = ApiRequest::put("/v1/txn").json(&ops)?;
+            self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?;
+        }
         Ok(())
+    }
+
+    /// Fails unless the token may write this key. The request changes nothing, because no key has that index.
+    pub(super) async fn require_permission(&self, key: &str) -> anyhow::Result<()> {
+        let request = ApiRequest::put(Path::kv(key).with_param("cas", &i64::MAX));
+        Ok(self.context.client.send_for_json::<bool>(&request).await.map(drop)?)
     }
 
     /// Returns whether the session still exists.
@@ -209,29 +265,49 @@ impl<'c> Session<'c> {
         format!("its session could not be renewed for {:?}: {failure}", self.lease.trust)
     }
 
-    /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
+    /// Tries to lock a key.
     pub(super) async fn lock(&self, key: &str, value: &[u8], expected: Expected<'_>) -> anyhow::Result<LockResponse> {
-        let op = |verb: &str| KvOp { verb: verb.to_owned(), key: key.to_owned(), ..KvOp::default() };
-        let condition = match expected {
-            Expected::Any => None,
-            Expected::Unchanged(Some(entry)) => Some(KvOp { index: entry.modify_index, ..op("check-index") }),
-            Expected::Unchanged(None) => Some(op("check-not-exists")),
-        };
-        let lock = KvOp { value: value.to_vec(), flags: CONSUL_LOCK_FLAGS, session: self.id(), ..op("lock") };
-        let ops: Vec<TxnOp> = condition.into_iter().chain([lock]).map(|kv| TxnOp { kv }).collect();
-        let request = ApiRequest::put("/v1/txn").json(&ops)?;
+        Ok(match self.lock_all(&[(key, expected)], value).await? {
+            Ok(indexes) => LockResponse::Locked { fencing_token: indexes[0] },
+            Err(refusal) => refusal,
+        })
+    }
+
+    /// Locks all of these keys or none, and returns their lock indexes, or else why it has not. Uses a transaction, because its response
+    /// contains the lock index of exactly this lock.
+    pub(super) async fn lock_all(
+        &self,
+        keys: &[(&str, Expected<'_>)],
+        value: &[u8],
+    ) -> anyhow::Result<Result<Vec<u64>, LockResponse>> {
+        // Only a renewal prolongs the session, so the time with the lock counts from there.
         let sent = Uptime::now();
+        if sent >= self.confirmed_at.get() + RENEWAL_INTERVAL && self.renew(&self.context.client).await? {
+            self.confirmed_at.set(sent);
+        }
+        let mut ops = Vec::new();
+        for (key, expected) in keys {
+            let op = |verb: &str| KvOp { verb: verb.to_owned(), key: (*key).to_owned(), ..KvOp::default() };
+            let condition = match expected {
+                Expected::Any => None,
+                Expected::Unchanged(Some(entry)) => Some(KvOp { index: entry.modify_index, ..op("check-index") }),
+                Expected::Unchanged(None) => Some(op("check-not-exists")),
+            };
+            ops.extend(condition.map(|kv| TxnOp { kv }));
+        }
+        ops.extend(keys.iter().map(|(key, _)| lock_op("lock", key, &self.id(), value)));
+        let request = ApiRequest::put("/v1/txn").json(&ops)?;
         let response = self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?;
         let (outcome, reason) = response.json_with_reason(first_failure).await?;
-        if let Some(locked) = outcome.results.iter().flatten().last() {
-            self.confirmed_at.set(sent);
-            return Ok(LockResponse::Locked { fencing_token: locked.kv.lock_index });
+        let results = outcome.results.as_deref().unwrap_or_default();
+        if let Some(condition_count) = results.len().checked_sub(keys.len()) {
+            return Ok(Ok(results[condition_count..].iter().map(|locked| locked.kv.lock_index).collect()));
         }
-        Ok(match reason {
+        Ok(Err(match reason {
             Some(ErrorReason::LockHeld) => LockResponse::HeldByOther,
             Some(ErrorReason::LockDelay) => LockResponse::InLockDelay,
             Some(_) | None => LockResponse::Refused(first_failure(&outcome).unwrap_or_default().to_owned()),
-        })
+        }))
     }
 
     /// Keeps a lock until it is lost. `on_deadline` gets each time by which the work has to be gone, unless another one follows.
@@ -264,7 +340,7 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Renews the session, and reads the key, because a session outlives the deletion of its key. Returns the loss of the lock, or `None`
+    /// Renews the session, and reads the keys, because a session outlives the deletion of a key. Returns the loss of the lock, or `None`
     /// if the work may continue. After an error, the state of the lock is unknown.
     async fn confirm(&self, held: &HeldLock) -> anyhow::Result<Option<LockLoss>> {
         let sent = Uptime::now();
@@ -272,34 +348,66 @@ impl<'c> Session<'c> {
         // A job with a period that has outlived its session may lock its unchanged key again.
         let may_resume = held.exclusive_until.is_some() && self.is_overdue();
         let why = if session_exists { "its key was released or deleted" } else { "its session has ended" };
-        let possible_loss = LockLoss { why: why.to_owned(), kill_at: sent + self.lease.stop_time };
-        let entry = match self.read(&held.key).await {
-            Ok(entry) => entry,
-            Err(_) if !session_exists && !may_resume => return Ok(Some(possible_loss)),
-            // Reads share a rate limit with other clients, which must not be able to cost this one its lock.
-            Err(error) if session_exists && error.status().is_some_and(|status| status < 500) => {
-                self.confirmed_at.set(sent);
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let Some(entry) = entry else { return Ok(Some(possible_loss)) };
-        match &entry.session {
-            Some(holder) if *holder != self.id() => {
-                // The time to stop has passed unnoticed, as on a host whose clocks were paused with it.
-                return Ok(Some(LockLoss { why: format!("session {holder} holds it now"), kill_at: sent }));
-            }
-            Some(_) if session_exists => self.confirmed_at.set(sent),
-            // During the lock delay this fails, and is repeated.
-            None if may_resume && entry.value == held.value => {
-                if !session_exists {
-                    self.create().await?;
+        let possible_loss = || Ok(Some(LockLoss { why: why.to_owned(), kill_at: sent + self.lease.stop_time }));
+        for key in held.keys() {
+            let entry = match self.read(key).await {
+                Ok(Some(entry)) => entry,
+                Ok(None) => return possible_loss(),
+                Err(_) if !session_exists && !may_resume => return possible_loss(),
+                // Reads share a rate limit with other clients, which must not be able to cost this one its lock.
+                Err(error) if session_exists && error.status() == Some(429) => {
+                    if self.is_holder_of(key, &held.value).await? {
+                        continue;
+                    }
+                    return possible_loss();
                 }
-                self.lock(&held.key, &held.value, Expected::Unchanged(Some(&entry))).await?;
+                Err(error) => return Err(error.into()),
+            };
+            match &entry.session {
+                Some(holder) if *holder != self.id() => {
+                    // The time to stop has passed unnoticed, as on a host whose clocks were paused with it.
+                    return Ok(Some(LockLoss { why: format!("session {holder} holds it now"), kill_at: sent }));
+                }
+                Some(_) if session_exists => {}
+                // While the key is blocked this fails, and is repeated.
+                None if may_resume && entry.value == held.value => {
+                    if !session_exists {
+                        self.create().await?;
+                    }
+                    self.resume(held, &entry, sent).await?;
+                    return Ok(None);
+                }
+                Some(_) | None => return possible_loss(),
             }
-            Some(_) | None => return Ok(Some(possible_loss)),
         }
+        self.confirmed_at.set(sent);
         Ok(None)
+    }
+
+    /// Locks the key of a job again. Only that success confirms the lock, not the renewal that precedes it.
+    async fn resume(&self, held: &HeldLock, entry: &KvEntry, sent: Uptime) -> anyhow::Result<()> {
+        let unchanged = KvOp {
+            verb: "check-index".to_owned(),
+            key: held.key.clone(),
+            index: entry.modify_index,
+            ..KvOp::default()
+        };
+        if self.succeeds([TxnOp { kv: unchanged }, lock_op("lock", &held.key, &self.id(), &held.value)]).await? {
+            self.confirmed_at.set(sent);
+        }
+        Ok(())
+    }
+
+    /// Asks with a write, which no limit of reads refuses.
+    async fn is_holder_of(&self, key: &str, value: &[u8]) -> anyhow::Result<bool> {
+        let is_held =
+            KvOp { verb: "check-session".to_owned(), key: key.to_owned(), session: self.id(), ..KvOp::default() };
+        self.succeeds([TxnOp { kv: is_held }, lock_op("lock", key, &self.id(), value)]).await
+    }
+
+    async fn succeeds(&self, ops: [TxnOp; 2]) -> anyhow::Result<bool> {
+        let request = ApiRequest::put("/v1/txn").json(&ops)?;
+        Ok(self.urgent_client.send_allowing_status(&request, StatusCode::CONFLICT).await?.status.is_success())
     }
 
     /// Asks the leader, because a lagging follower may not know yet that this session holds the key.
@@ -322,9 +430,10 @@ impl<'c> Session<'c> {
     /// Releases the lock and writes `value`. If the session has lost the lock, a job with a period still writes `value`, which is its
     /// result, provided that the key is free and still has the record of its start.
     async fn try_release(&self, held: &HeldLock, value: &[u8]) -> anyhow::Result<()> {
-        let path = Path::kv(&held.key).with_param("flags", &CONSUL_LOCK_FLAGS);
-        let request = ApiRequest::put(path.clone().with_param("release", &self.id())).bytes(value.to_vec());
-        let is_released: bool = self.urgent_client.send_for_json(&request).await?;
+        let mut is_released = false;
+        for key in held.keys() {
+            is_released = self.release_key(key, &self.id(), value).await?;
+        }
         let is_periodic_job = held.exclusive_until.is_some();
         if is_released || !is_periodic_job {
             return Ok(());
@@ -334,10 +443,26 @@ impl<'c> Session<'c> {
             && entry.value == held.value
             && entry.value != value
         {
+            let path = Path::kv(&held.key).with_param("flags", &CONSUL_LOCK_FLAGS);
             let request = ApiRequest::put(path.with_param("cas", &entry.modify_index)).bytes(value.to_vec());
             self.urgent_client.send_expecting_success(&request).await?;
         }
         Ok(())
+    }
+
+    /// Releases those of these keys that the session holds. If that fails, they stay blocked after its end.
+    pub(super) async fn release_keys(&self, keys: &[String], value: &[u8]) {
+        for key in keys {
+            if let Err(error) = self.release_key(key, &self.id(), value).await {
+                self.note_failed_cleanup(&error.into());
+            }
+        }
+    }
+
+    /// Returns whether the session still held the key. Otherwise this writes nothing, but frees a key that is blocked for that session.
+    async fn release_key(&self, key: &str, session: &str, value: &[u8]) -> Result<bool, ClientError> {
+        let path = Path::kv(key).with_param("flags", &CONSUL_LOCK_FLAGS).with_param("release", &session);
+        self.urgent_client.send_for_json(&ApiRequest::put(path).bytes(value.to_vec())).await
     }
 
     /// Ends the session. If that fails, it expires by itself.
@@ -365,6 +490,11 @@ async fn renew_session(id: &str, client: &Client) -> Result<Option<session::Sess
         Err(error) if error.status() == Some(404) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+fn lock_op(verb: &str, key: &str, session: &str, value: &[u8]) -> TxnOp {
+    let [verb, key, session] = [verb, key, session].map(str::to_owned);
+    TxnOp { kv: KvOp { verb, key, value: value.to_vec(), flags: CONSUL_LOCK_FLAGS, session, ..KvOp::default() } }
 }
 
 fn in_seconds(duration: Duration) -> String {

@@ -4,6 +4,7 @@
 
 use crate::{
     exit::usage_error,
+    format::duration,
     host::{child::Child, program},
     output::Output,
 };
@@ -26,13 +27,14 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a kill waits for systemd, which may be hanging.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const START_TIMEOUT_DEFAULT: Duration = Duration::from_secs(90);
 /// The code that is recorded for a command that could not be started, as in a shell.
 pub(super) const NOT_STARTED_CODE: u8 = 127;
 /// The value of `ExecMainCode` for a process that a signal has ended.
 const KILLED_CODE: i32 = 2;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainCode,ExecMainStatus,\
-                          ConditionResult,ControlPID,ControlGroup,TriggeredBy,Type";
+                          ConditionResult,ControlPID,ControlGroup,TriggeredBy,Type,TimeoutStartUSec";
 
 /// Whether [`Service::start`] waits until the service has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,10 +58,7 @@ impl Service {
 
     /// Fails if systemd cannot run the service, so that this host does not take the lock from one that can.
     pub(super) async fn require_loaded(&self) -> anyhow::Result<()> {
-        match self.state().await.get("LoadState") {
-            "loaded" => Ok(()),
-            other => Err(usage_error(format!("{} cannot run, because its load state is {other}", self.name))),
-        }
+        self.state().await.require_loaded(&self.name)
     }
 
     /// Returns the state, and remembers the control group for `signal`. It retries until systemd answers, because an upgrade of systemd
@@ -185,6 +184,24 @@ impl ServiceState {
 
     fn number(&self, name: &str) -> i32 {
         self.get(name).parse().unwrap_or(0)
+    }
+
+    pub(super) fn require_loaded(&self, name: &str) -> anyhow::Result<()> {
+        match self.get("LoadState") {
+            "loaded" => Ok(()),
+            other => Err(usage_error(format!("{name} cannot run, because its load state is {other}"))),
+        }
+    }
+
+    /// Returns `TimeoutStartSec=`, or systemd's default if the unit has no limit.
+    pub(super) fn start_timeout(&self) -> Duration {
+        let parts = self.get("TimeoutStartUSec").split(' ').map(|part| duration::parse(&part.replace("min", "m")));
+        parts.sum::<Result<Duration, _>>().unwrap_or(START_TIMEOUT_DEFAULT)
+    }
+
+    /// Returns whether the run is over, even if the `Restart=` of the service has begun another one.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_crashed() || (!self.is_running() && !self.has_job())
     }
 
     /// Returns whether the service starts, runs or stops.
@@ -313,6 +330,13 @@ mod tests {
             ("Result=success\nConditionResult=no", true, NOT_STARTED_CODE),
         ] {
             assert_eq!(ServiceState::parse(shown).exit_code(has_started), expected, "{shown}");
+        }
+    }
+
+    #[test]
+    fn the_start_timeout_is_read_in_the_notation_of_systemd() {
+        for (shown, expected_s) in [("1min 30s", 90), ("5s", 5), ("1d 2h", 93_600), ("infinity", 90)] {
+            assert_eq!(ServiceState::parse(&format!("TimeoutStartUSec={shown}")).start_timeout().as_secs(), expected_s);
         }
     }
 

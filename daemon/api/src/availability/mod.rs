@@ -6,10 +6,13 @@
 //! The reboot lock and the rollout locks are separate records. A caller therefore asks again after it has taken its own lock, and releases
 //! that lock if it has to wait. Of two callers that take different locks at the same time, at least one then sees the other.
 
-use crate::catalog::{Check, Instance, SHUTDOWN_CHECK_ID, is_maintenance_check};
+use crate::catalog::{Check, Instance, LIVENESS_CHECK_ID, SHUTDOWN_CHECK_ID, is_maintenance_check};
 use crate::number::{majority, to_u64};
-use crate::unit_report::UnitState;
-use std::collections::BTreeSet;
+use crate::unit_report::{UnitState, holder_of};
+use std::{collections::BTreeSet, time::Duration};
+
+/// The instance of a pair has started well when it has passed for this time. With `Type=simple`, systemd reports no failed start.
+pub const PROOF_TIME: Duration = Duration::from_secs(10);
 
 /// The part of a check that decides the state of an instance.
 #[derive(Debug, Clone, Copy)]
@@ -28,6 +31,30 @@ impl<'c> From<&'c Check> for CheckFacts<'c> {
     fn from(check: &'c Check) -> CheckFacts<'c> {
         let Check { check_id, service_id, status, output, .. } = check;
         CheckFacts { id: check_id, is_of_host: service_id.is_empty(), status, output }
+    }
+}
+
+impl Check {
+    /// Returns the holder unit of a pair, if this check of an instance is about one.
+    pub fn holder(&self) -> Option<&str> {
+        if self.kind == "unit" && !self.service_id.is_empty() { holder_of(&self.output) } else { None }
+    }
+}
+
+impl Instance {
+    /// Returns the check of the holder unit, if this instance belongs to a pair.
+    pub fn holder_check(&self) -> Option<&Check> {
+        self.checks.iter().find(|check| check.holder().is_some())
+    }
+
+    /// Returns whether its host has stopped answering, so that its checks show only their last results.
+    pub fn is_silent(&self) -> bool {
+        self.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical")
+    }
+
+    /// Returns whether this instance belongs to a pair, and has its lock.
+    pub fn holds_lock(&self) -> bool {
+        self.holder_check().is_some_and(|check| UnitState::of(&check.output) == Some(UnitState::Active))
     }
 }
 
@@ -51,7 +78,7 @@ impl CheckFacts<'_> {
             _ if self.is_of_host => InstanceState::Failing,
             _ => match UnitState::of(self.output) {
                 Some(UnitState::Standby) => InstanceState::Standby,
-                Some(UnitState::Failed) => InstanceState::FailedStandby,
+                Some(UnitState::Failed | UnitState::Unguarded) => InstanceState::FailedStandby,
                 Some(UnitState::Stopped) => InstanceState::Stopped,
                 Some(UnitState::Active | UnitState::Crashed | UnitState::Draining | UnitState::Unapplied) | None => {
                     InstanceState::Failing
@@ -255,6 +282,18 @@ impl Stop<'_> {
         let is_degraded = instances.iter().any(|instance| !instance.state.works());
         let remaining = others().filter(|instance| instance.state.works()).count();
         (self.is_automatic && is_degraded && remaining < majority(instances.len())).then_some(Obstacle::Minority)
+    }
+
+    /// Returns the further obstacle to a reboot if the instances are those of a pair. A standby has shown nothing until it has run the
+    /// service, so a host that `holds_lock` first moves the service, and then asks again.
+    pub fn obstacle_of_pair(&self, instances: &[InstanceFacts<'_>], holds_lock: bool) -> Option<Obstacle> {
+        let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|instance| instance.is_on(self.host));
+        // A reboot costs nothing if this host cannot serve anyway.
+        let may_serve = own.iter().any(|instance| instance.state <= InstanceState::Standby);
+        let is_covered = |other: &&InstanceFacts<'_>| {
+            other.state.is_active() || (holds_lock && other.state == InstanceState::Standby)
+        };
+        (may_serve && !others.is_empty() && !others.iter().any(is_covered)).then_some(Obstacle::LastInstance)
     }
 
     /// Returns what clients would no longer find, as DNS names it: the service, or else each `TAG.SERVICE`.

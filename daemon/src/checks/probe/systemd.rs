@@ -186,13 +186,12 @@ impl Unit {
     /// Returns the result for a holder that waits for its lock. Returns `None` for a standby that systemd is restarting: it may have
     /// crashed.
     fn status_of_waiting_holder(&self, report: UnitReport<'_>, is_restarting: bool) -> Option<CheckResult> {
-        if report.state == UnitState::Failed {
-            return Some(self.critical(UnitState::Failed, report.cause));
-        }
-        if is_restarting {
+        let is_ready = report.state == UnitState::Standby;
+        if is_ready && is_restarting {
             return None;
         }
-        Some(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({})", self.name)))
+        let text = if is_ready { &format!("{STANDBY_TEXT} ({})", self.name) } else { report.cause };
+        Some(CheckResult::critical(UnitReport { text, unit: &self.name, cause: "", ..report }.to_string()))
     }
 
     /// Returns the result for a unit that is active without a process: a warning if an instance of its template runs, and critical if none
@@ -215,7 +214,7 @@ impl Unit {
         let guarded = Unit::load(self.connection.clone(), service).await?;
         if guarded.property("ActiveState").await? == "active" {
             let text = format!("{service} runs without its lock; install its drop-in, and restart it");
-            return Ok(self.critical(UnitState::Failed, &text));
+            return Ok(self.critical(UnitState::Unguarded, &text));
         }
         Ok(self.critical(UnitState::Stopped, &format!("{service} is stopped, and does not take over")))
     }

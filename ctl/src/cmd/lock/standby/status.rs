@@ -1,0 +1,66 @@
+//! The status line of a holder that waits. The check of its unit copies that into the catalog, where the other hosts read it.
+
+use crate::{host::own_unit, output::Output};
+use konsul_api::{
+    text::escape_single_line,
+    unit_report::{STANDBY_TEXT, UnitReport, UnitState, key_word},
+};
+use std::cell::RefCell;
+
+/// Whether a host could take over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Readiness {
+    Ready,
+    /// It takes a free lock after the ready hosts, because its last start has failed with this cause.
+    Doubtful(String),
+    /// It takes no lock, for this reason.
+    Unable(String),
+    /// The service has run since before it had its drop-in, and is about to be stopped.
+    Unguarded(String),
+}
+
+pub(super) struct Status {
+    /// The line that systemd has, unless the service has had the lock since.
+    shown: RefCell<String>,
+    output: Output,
+}
+
+impl Status {
+    pub(super) fn new(output: Output) -> Status {
+        Status { shown: RefCell::default(), output }
+    }
+
+    /// Sends a new line to systemd and to the journal. `key` and `holder` are empty if they are unknown.
+    pub(super) fn show(&self, readiness: &Readiness, key: &str, holder: &str) {
+        let mut text = STANDBY_TEXT.to_owned();
+        if !key.is_empty() {
+            text += &format!(" on {key}");
+        }
+        if !holder.is_empty() {
+            text += &format!(", held by {holder}");
+        }
+        let key = &key_word(key);
+        let line = match readiness {
+            Readiness::Ready => UnitReport { key, ..UnitReport::new(UnitState::Standby, &text) },
+            Readiness::Doubtful(cause) => UnitReport { key, cause, ..UnitReport::new(UnitState::Failed, &text) },
+            Readiness::Unable(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) },
+            Readiness::Unguarded(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Unguarded, &text) },
+        }
+        .to_string();
+        if line == *self.shown.borrow() {
+            return;
+        }
+        match own_unit::report(&line, false) {
+            Ok(()) => {
+                self.output.note(&escape_single_line(line.as_bytes()));
+                self.shown.replace(line);
+            }
+            Err(error) => self.output.warn(&format!("{error:#}")),
+        }
+    }
+
+    /// Notes that the holder has replaced the line, because it has the lock.
+    pub(super) fn end_waiting(&self) {
+        self.shown.take();
+    }
+}
