@@ -15,9 +15,11 @@ use crate::{
 use anyhow::{Context as _, bail};
 use futures_util::FutureExt as _;
 use konsul_api::{
+    availability::PROOF_TIME,
     cluster::ClusterStatus,
     reboot::{DrainResponse, RebootAssessment, RebootCancellation, TIME_LIMIT_MS_MAX},
     time::millis,
+    unit_report::guarded_service,
 };
 use serde::Serialize;
 use std::{fs, io::ErrorKind, time::Duration};
@@ -45,6 +47,7 @@ const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(5);
     after_help = "A cluster-wide reboot lock ensures that only one host reboots at a time. A host gets the lock when \
                   the servers would keep their quorum and each of its services has a passing instance on another \
                   host. If a service runs only on this host, waiting cannot help, so the command warns and reboots. \
+                  The service of a standby pair moves first, and the host reboots only once it works elsewhere. \
                   It waits for a blocking inhibitor (systemd-inhibit), a running `lock --once-per` job, and a rollout \
                   of `watch --one-at-a-time`. The lock is released when the host is back and its checks pass as \
                   before.\n\n\
@@ -93,6 +96,9 @@ struct RebootVerdict {
     can_reboot: bool,
     reason: String,
     interrupted_services: Vec<String>,
+    /// The holder units whose services move to a standby first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    active_holders: Vec<String>,
 }
 
 impl RebootVerdict {
@@ -103,16 +109,27 @@ impl RebootVerdict {
     /// Returns `None` if the assessment has no obstacle.
     fn refusal(assessment: &RebootAssessment) -> Option<RebootVerdict> {
         let reason = assessment.obstacle.clone()?;
-        Some(RebootVerdict { can_reboot: false, reason, interrupted_services: assessment.interrupted_services.clone() })
+        Some(RebootVerdict {
+            interrupted_services: assessment.interrupted_services.clone(),
+            ..RebootVerdict::no_reboot(reason)
+        })
     }
 
     fn of_quorum(quorum: RestartDecision, assessment: RebootAssessment) -> RebootVerdict {
-        let interrupted_services = assessment.interrupted_services;
-        RebootVerdict { can_reboot: quorum.can_restart, reason: quorum.reason, interrupted_services }
+        let RebootAssessment { interrupted_services, active_holders, .. } = assessment;
+        RebootVerdict { can_reboot: quorum.can_restart, reason: quorum.reason, interrupted_services, active_holders }
     }
 
     fn describe(&self, outcome: &str) -> String {
-        format!("{outcome}: {}{}", self.reason, restart::describe_interruptions(&self.interrupted_services))
+        let text = format!("{outcome}: {}{}", self.reason, restart::describe_interruptions(&self.interrupted_services));
+        if self.can_reboot && !self.active_holders.is_empty() {
+            return format!("{text}; {} first has to work on a standby", self.moving_units());
+        }
+        text
+    }
+
+    fn moving_units(&self) -> String {
+        self.active_holders.iter().filter_map(|holder| guarded_service(holder)).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -229,6 +246,19 @@ impl Candidate<'_> {
             if verdict.can_reboot && is_past_deadline() && refuses_late_reboot {
                 verdict = RebootVerdict::no_reboot("the reboot lock became free too late".to_owned());
             }
+            if verdict.can_reboot && !verdict.active_holders.is_empty() {
+                let moved = tokio::select! {
+                    moved = self.move_services(&verdict) => moved?,
+                    () = signals.recv() => return Ok(Exit::Interrupted),
+                };
+                // The move has taken time, in which the cluster may have changed.
+                verdict = if moved { self.attempt().await? } else { verdict };
+                if !moved || !verdict.active_holders.is_empty() {
+                    verdict =
+                        RebootVerdict::no_reboot(format!("{} does not work on another host", verdict.moving_units()));
+                    output.warn(&verdict.reason);
+                }
+            }
             if verdict.can_reboot {
                 output.print_result(&verdict, || verdict.describe("rebooting"))?;
                 program::run("systemctl", &["reboot"])?;
@@ -255,6 +285,37 @@ impl Candidate<'_> {
                 return Ok(Exit::UnmetPrecondition);
             }
         }
+    }
+
+    /// Has the holders release their locks, and returns whether their services have then worked elsewhere. systemd restarts each holder as
+    /// a standby, so a service that fails there comes back, even if this command is killed.
+    async fn move_services(&self, verdict: &RebootVerdict) -> anyhow::Result<bool> {
+        self.context.output.note(&format!("moving {} to a standby", verdict.moving_units()));
+        for holder in &verdict.active_holders {
+            program::run("systemctl", &["kill", "--kill-whom=main", "--signal=TERM", "--", holder])?;
+        }
+        let begun = Instant::now();
+        let mut releasing = verdict.active_holders.clone();
+        let mut works_since = None;
+        while begun.elapsed() < self.args.time_limit {
+            sleep(RETRY_DELAY_MIN).await;
+            let path = Path::new(TURN_PATH).with_flag("automatic", self.args.if_required);
+            let Ok(RebootAssessment { obstacle, active_holders, .. }) = self.context.client.get(path).await else {
+                works_since = None;
+                continue;
+            };
+            releasing.retain(|holder| active_holders.contains(holder));
+            let has_come_back = active_holders.len() > releasing.len();
+            if has_come_back {
+                break;
+            }
+            if obstacle.is_some() || !releasing.is_empty() {
+                works_since = None;
+            } else if works_since.get_or_insert_with(Instant::now).elapsed() >= PROOF_TIME {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Tries once. An outage is a reason to wait, and not an error.

@@ -14,6 +14,9 @@ pub struct RebootAssessment {
     pub interrupted_services: Vec<String>,
     /// Whether the host held the reboot lock before this request.
     pub held_lock: bool,
+    /// The holder units whose services have to move to a standby before the reboot.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub active_holders: Vec<String>,
 }
 
 /// The result of giving up a reboot.

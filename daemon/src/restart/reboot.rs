@@ -101,6 +101,7 @@ pub fn assess(view: &View, request: AssessmentRequest<'_>) -> Result<RebootAsses
         obstacle: obstacle.or(impact.obstacle),
         interrupted_services: impact.interruptions,
         held_lock,
+        active_holders: impact.active_holders,
     })
 }
 
