@@ -2,8 +2,9 @@
 
 use super::{
     directory::{FileAccess, KeyDirectory, Layout},
-    file_names::{PrefixFiles, files_of},
+    file_names::{Files, PrefixFiles, files_of},
     handler::{Handler, Outcome},
+    pair_rollout::{Turn, Verdict},
     rollout_lock::{HeldLock, RolloutLock},
 };
 use crate::{
@@ -85,6 +86,12 @@ pub(super) struct FileUpdater<'c> {
     lock_paths: BTreeSet<PathBuf>,
     /// Whether the command still has to succeed for the files that the directory has.
     is_command_due: bool,
+    /// The last state that is not under test, as the input of the command.
+    accepted_body: Option<OptionalBody>,
+    /// The files from before the running test.
+    previous_files: Option<Files>,
+    /// Whether the last test has ended without a result for the other hosts, so that the next one is a repetition.
+    is_retry: bool,
 }
 
 impl<'c> FileUpdater<'c> {
@@ -104,8 +111,16 @@ impl<'c> FileUpdater<'c> {
             args.owner.unwrap_or_else(|| Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() });
         let layout = if args.in_place { Layout::InPlace } else { Layout::Versions };
         let directory = KeyDirectory::open(path, layout, FileAccess { uid, gid, mode: args.mode })?;
-        let mut updater =
-            FileUpdater { prefix, directory, lock: None, lock_paths: BTreeSet::new(), is_command_due: true };
+        let mut updater = FileUpdater {
+            prefix,
+            directory,
+            lock: None,
+            lock_paths: BTreeSet::new(),
+            is_command_due: true,
+            accepted_body: None,
+            previous_files: None,
+            is_retry: false,
+        };
         if let Some(service) = &args.one_at_a_time {
             let lock = RolloutLock::new(service, context).await?;
             // The command is due only if a rollout is unfinished, so that a start of the watch does not restart the application.
@@ -123,6 +138,13 @@ impl<'c> FileUpdater<'c> {
 
     fn files(&self, body: &OptionalBody) -> anyhow::Result<PrefixFiles> {
         files_of(self.prefix, decode_or_default(body)?)
+    }
+
+    /// Returns the files of a state without those of locks, or `None` if it cannot become files.
+    fn settings(&self, body: &OptionalBody) -> Option<Files> {
+        let PrefixFiles { mut all, lock_paths } = self.files(body).ok()?;
+        all.retain(|path, _| !lock_paths.contains(path));
+        Some(all)
     }
 
     /// Returns whether the directory has these files, apart from those of present and former locks.
@@ -172,10 +194,13 @@ impl<'c> FileUpdater<'c> {
             Err(why) => Ok(Outcome::Refused(why)),
             // At most the files of lock keys have changed, which needs neither the command nor the rollout lock.
             Ok(files) if !self.is_command_due && self.has_settings(&files) => match self.write(files) {
-                Ok(()) => Ok(Outcome::Handled),
+                Ok(()) => {
+                    self.accepted_body = Some(body);
+                    Ok(Outcome::Handled)
+                }
                 Err(why) => Ok(Outcome::Refused(why)),
             },
-            Ok(_) => self.update_under_lock(&lock, feed, handler).await,
+            Ok(_) => self.update_under_lock(body, &lock, feed, handler).await,
         };
         self.lock = Some(lock);
         outcome
@@ -190,13 +215,21 @@ impl<'c> FileUpdater<'c> {
     /// the keys can be read, and starts over.
     async fn take_and_read(
         &mut self,
+        mut known: OptionalBody,
         lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
     ) -> anyhow::Result<(HeldLock, OptionalBody)> {
         loop {
-            let held = lock.take(self.directory.exists()).await?;
+            let held = lock.take(self.directory.exists(), !std::mem::take(&mut self.is_retry)).await?;
             if let Ok(mut bodies) = feed.read().await {
-                return Ok((held, bodies.swap_remove(0)));
+                let body = bodies.swap_remove(0);
+                if held.turn != Some(Turn::Copy) || self.settings(&body) == self.settings(&known) {
+                    return Ok((held, body));
+                }
+                // The active instance may not have seen this state yet.
+                known = body;
+                lock.release(held).await?;
+                continue;
             }
             // Keys of another datacenter can be unavailable for a long time, and the lock would block local reboots meanwhile.
             if !self.may_have_broken_instance(held) {
@@ -210,16 +243,22 @@ impl<'c> FileUpdater<'c> {
     /// the command.
     async fn update_under_lock(
         &mut self,
+        body: OptionalBody,
         lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
-        let Some(taken) = handler.unless_stopped(self.take_and_read(lock, feed)).await else {
+        let Some(taken) = handler.unless_stopped(self.take_and_read(body, lock, feed)).await else {
             return Ok(Outcome::Stopped);
         };
         let (held, body) = taken?;
         let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
         let needs_recovery = self.is_command_due || has_changed;
+        if held.is_test() && needs_recovery {
+            return Box::pin(self.test(body, lock, held, feed, handler)).await;
+        }
+        self.previous_files = None;
+        self.accepted_body = Some(body.clone());
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
         let finish = self.finish_under_lock(outcome, needs_recovery, lock, held, feed);
         let Some(finished) = handler.unless_stopped(finish).await else { return Ok(Outcome::Stopped) };
@@ -242,7 +281,7 @@ impl<'c> FileUpdater<'c> {
     ) -> anyhow::Result<Outcome> {
         match outcome {
             Outcome::Handled if needs_recovery => tokio::select! {
-                working = lock.wait_until_working(held) => working?,
+                working = lock.wait_until_working(held) => drop(working?),
                 // This may be the correction of a change that has broken the instance.
                 changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
             },
@@ -253,6 +292,87 @@ impl<'c> FileUpdater<'c> {
         }
         lock.release(held).await?;
         Ok(outcome)
+    }
+
+    /// Tests a state on the active instance of a pair. If that fails, it restores the previous files. If the instance had worked with
+    /// those, it also keeps the lock until the keys change, so that no other host gets the state.
+    async fn test(
+        &mut self,
+        body: OptionalBody,
+        lock: &RolloutLock<'_>,
+        held: HeldLock,
+        feed: &mut ChangeFeed<'_>,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<Outcome> {
+        if self.previous_files.is_none() {
+            self.previous_files = self.directory.read_files();
+        }
+        let result = match self.write_and_run(body.clone(), feed.index(), handler).await? {
+            Outcome::Handled => {
+                let wait = async {
+                    tokio::select! {
+                        result = lock.wait_until_working(held) => result.map(Some),
+                        changed = Box::pin(self.changed(feed)) => changed.map(|()| None),
+                    }
+                };
+                let Some(waited) = handler.unless_stopped(wait).await else { return Ok(Outcome::Stopped) };
+                let Some(result) = waited? else {
+                    self.is_command_due = true;
+                    return Ok(Outcome::Superseded);
+                };
+                result
+            }
+            Outcome::Failed(_) => Err(Verdict::Failed),
+            // The files are as they were. The lock stays, because the standbys take a free one for a passed test.
+            outcome @ (Outcome::Refused(_) | Outcome::Stopped | Outcome::Superseded) => {
+                self.is_command_due = true;
+                return Ok(outcome);
+            }
+        };
+        let Err(verdict) = result else {
+            self.previous_files = None;
+            self.accepted_body = Some(body);
+            return lock.release(held).await.map(|()| Outcome::Handled);
+        };
+        if let Some(outcome @ (Outcome::Refused(_) | Outcome::Stopped)) = self.restore(feed.index(), handler).await? {
+            return Ok(outcome);
+        }
+        if verdict == Verdict::Failed && held.working_before > 0 {
+            let wait = async {
+                tokio::select! {
+                    deleted = lock.keep_after_failed_test() => deleted,
+                    changed = Box::pin(self.changed_from(&body, feed)) => changed,
+                }
+            };
+            let Some(waited) = handler.unless_stopped(wait).await else { return Ok(Outcome::Stopped) };
+            waited?;
+        } else {
+            self.is_retry = true;
+        }
+        lock.release(held).await.map(|()| Outcome::Superseded)
+    }
+
+    /// Writes the files from before the test, and runs the command for them, which may derive other files. Returns its outcome, if it ran.
+    async fn restore(&mut self, index: u64, handler: &mut Handler<'_>) -> anyhow::Result<Option<Outcome>> {
+        if let Some(files) = self.previous_files.clone()
+            && let Err(why) = self.directory.write(files)
+        {
+            self.is_command_due = true;
+            return Ok(Some(Outcome::Refused(why)));
+        }
+        self.previous_files = None;
+        self.is_command_due = false;
+        let Some(body) = self.accepted_body.clone() else { return Ok(None) };
+        handler.run(body, index).await.map(Some)
+    }
+
+    /// Waits until the keys differ from this state, apart from locks.
+    async fn changed_from(&self, known: &OptionalBody, feed: &mut ChangeFeed<'_>) -> anyhow::Result<()> {
+        let known = self.settings(known);
+        while self.settings(&feed.read_with_retry().await?.swap_remove(0)) == known {
+            feed.changed().await?;
+        }
+        Ok(())
     }
 
     /// Writes the files, and runs the command if the settings have changed, or if it has not succeeded for them yet.

@@ -8,6 +8,7 @@ mod directory;
 mod file_names;
 mod files;
 mod handler;
+mod pair_rollout;
 mod rollout_lock;
 mod unit_status;
 

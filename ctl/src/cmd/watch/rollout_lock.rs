@@ -3,7 +3,10 @@
 //! The lock is a key that names the host. It has no session: a host whose instance does not work again has to keep it, even through a restart,
 //! because the change would break the next instance, too.
 
-use super::unit_status;
+use super::{
+    pair_rollout::{Pair, RECOVERY_TIME, Turn, Verdict},
+    unit_status,
+};
 use crate::{
     client::{ApiRequest, Client, is_transient, path::Path},
     cluster::availability::{fetch_host_name, fetch_rebooting_host, is_critical_on_host},
@@ -24,12 +27,8 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long load balancers get to use an instance again, before the next one stops.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// How long an instance may need after a restart. Afterwards the watch reports it, because one that deregisters itself has no failing check.
-const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// How long another host may hold its lock, before the watch reports that. This is the default time limit of a reboot.
 const OTHER_HOLDER_TIME: Duration = Duration::from_secs(15 * 60);
-/// How long a standby leaves the free lock to the active instance, whose watch asks for it every second.
-const PRECEDENCE_TIME: Duration = Duration::from_secs(10);
 
 /// The reason why a change waits.
 struct Wait {
@@ -48,33 +47,6 @@ impl Wait {
     }
 }
 
-/// Returns why a standby host lets the active instance apply a change first, or `None` if this host need not wait. A standby cannot test a
-/// change, and the service falls back on its files if the change breaks the active instance. `unhindered_for` is how long the active
-/// instance has been free to take the lock. After `PRECEDENCE_TIME`, a ready standby assumes that it has the change.
-fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered_for: Duration) -> Option<Wait> {
-    let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|it| it.node.node.eq_ignore_ascii_case(host));
-    // Each check is judged by itself, so that a maintenance does not hide that an instance is passive.
-    let is_passive = |it: &&Instance| it.checks.iter().any(|check| InstanceState::of([check]).is_passive());
-    let is_standby = !own.is_empty() && own.iter().all(is_passive);
-    if !is_standby || others.is_empty() {
-        return None;
-    }
-    let is_ready = own.iter().any(|it| InstanceState::of(&it.checks).works());
-    let has_active_instance = has_active(others);
-    let text = match (is_ready, has_active_instance) {
-        (true, true) if unhindered_for >= PRECEDENCE_TIME => return None,
-        (true, _) => format!("the active instance of {service} goes first"),
-        (false, true) => format!("the active instance of {service} goes first, when this host is a ready standby"),
-        // No instance is active, and the change may be the correction.
-        (false, false) => return None,
-    };
-    Some(Wait { text, normal_duration: RECOVERY_TIME })
-}
-
-fn has_active<'i>(instances: impl IntoIterator<Item = &'i Instance>) -> bool {
-    instances.into_iter().any(|instance| InstanceState::of(&instance.checks).is_active())
-}
-
 pub(super) struct RolloutLock<'c> {
     service: &'c str,
     key: String,
@@ -82,8 +54,10 @@ pub(super) struct RolloutLock<'c> {
     /// For this datacenter, which has the instances, also if the settings come from another one.
     client: Client,
     context: &'c Context,
-    /// The last time at which an active instance could not have taken the lock for the present change.
+    /// The last time at which the active instance of a pair could not have taken the lock for the present change.
     hindered_at: Cell<Instant>,
+    /// Whether this host ran the service of its pair at the last attempt.
+    ran_here: Cell<bool>,
 }
 
 /// The result of one attempt to take the lock.
@@ -97,6 +71,14 @@ enum Attempt {
 pub(super) struct HeldLock {
     index: u64,
     pub(super) working_before: u64,
+    /// What this host does with the change, if it belongs to a pair.
+    pub(super) turn: Option<Turn>,
+}
+
+impl HeldLock {
+    pub(super) fn is_test(self) -> bool {
+        self.turn == Some(Turn::Test)
+    }
 }
 
 impl<'c> RolloutLock<'c> {
@@ -104,7 +86,15 @@ impl<'c> RolloutLock<'c> {
         let client = context.client.recreate().with_datacenter(None);
         let host = fetch_host_name(&client).await?;
         let key = format!("{RESTART_TURN_PREFIX}{service}");
-        Ok(RolloutLock { service, key, host, client, context, hindered_at: Cell::new(Instant::now()) })
+        Ok(RolloutLock {
+            service,
+            key,
+            host,
+            client,
+            context,
+            hindered_at: Cell::new(Instant::now()),
+            ran_here: Cell::new(false),
+        })
     }
 
     /// Repeats a step through outages.
@@ -141,14 +131,14 @@ impl<'c> RolloutLock<'c> {
     }
 
     /// Waits for the lock, and reports in the status of the unit why it waits. `has_files` is false before the first write, when an
-    /// application that registers itself cannot have an instance yet.
-    pub(super) async fn take(&self, has_files: bool) -> anyhow::Result<HeldLock> {
+    /// application that registers itself cannot have an instance yet. `is_new`: this host has not tried the change yet.
+    pub(super) async fn take(&self, has_files: bool, mut is_new: bool) -> anyhow::Result<HeldLock> {
         let was_held = self.is_held().await?;
         self.hindered_at.set(Instant::now());
         let mut shown_reason = String::new();
         let mut shown_at = Instant::now();
         loop {
-            match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
+            match self.with_retry(async || Box::pin(self.try_take(has_files, was_held, is_new)).await).await? {
                 Attempt::Taken(held) => return Ok(held),
                 Attempt::Blocked(wait) if wait.text != shown_reason => {
                     unit_status::report_waiting(&format!("the change waits: {}", wait.text), self.context);
@@ -160,18 +150,19 @@ impl<'c> RolloutLock<'c> {
                 }
                 Attempt::Blocked(_) => {}
             }
+            is_new = false;
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests the lock if nothing is in the way. The next pass of the loop checks that again, and releases the lock if an obstacle has
     /// appeared. `was_held`: an earlier change has not recovered, and this one may correct it.
-    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Attempt> {
+    async fn try_take(&self, has_files: bool, was_held: bool, is_new: bool) -> anyhow::Result<Attempt> {
         let RolloutLock { service, key, host, client, .. } = self;
         loop {
             let held = match self.read().await? {
                 Some((record, index)) if record.host == *host => {
-                    Some(HeldLock { index, working_before: record.working })
+                    Some(HeldLock { index, working_before: record.working, turn: None })
                 }
                 Some((RolloutRecord { host: holder, .. }, _)) => {
                     self.hindered_at.set(Instant::now());
@@ -180,22 +171,21 @@ impl<'c> RolloutLock<'c> {
                 }
                 None => None,
             };
-            if was_held && let Some(held) = held {
-                return Ok(Attempt::Taken(held));
-            }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
             let rebooting_host = fetch_rebooting_host(client).await?;
             let listed = self.instances().await?;
             let instances: Vec<_> = listed.iter().map(facts_without_warning).collect();
-            let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
-            let obstacle = stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service));
-            if obstacle.is_some() || !has_active(&listed) {
-                self.hindered_at.set(Instant::now());
-            }
-            let wait = if obstacle.is_none() && has_files {
-                wait_of_standby(host, service, &listed, self.hindered_at.get().elapsed())
-            } else {
-                obstacle
+            let pair = if has_files { Pair::of(host, &listed) } else { None };
+            let is_test = pair.as_ref().is_some_and(Pair::runs_here);
+            let turn = pair.is_some().then_some(if is_test { Turn::Test } else { Turn::Copy });
+            let held = held.map(|held| HeldLock { turn, ..held });
+            let wait = match &pair {
+                _ if was_held && held.is_some() && (is_test || pair.is_none()) => None,
+                Some(pair) => self.wait_of_pair(pair, &instances, rebooting_host, is_new),
+                None => {
+                    let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
+                    stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service))
+                }
             };
             match (held, wait) {
                 (Some(held), None) => return Ok(Attempt::Taken(held)),
@@ -207,6 +197,33 @@ impl<'c> RolloutLock<'c> {
                 // The next read shows which host has won.
                 (None, None) => self.request_lock(&instances, has_files).await?,
             }
+        }
+    }
+
+    /// Returns why this host of a pair has to wait. It needs no ready standby, because a change that fails is taken back.
+    fn wait_of_pair(
+        &self,
+        pair: &Pair<'_>,
+        instances: &[InstanceFacts<'_>],
+        rebooting_host: Option<String>,
+        is_new: bool,
+    ) -> Option<Wait> {
+        let service = self.service;
+        let reboot = rebooting_host.filter(|host| instances.iter().any(|instance| instance.is_on(host)));
+        let has_moved = self.ran_here.replace(pair.runs_here()) != pair.runs_here();
+        if reboot.is_some() || has_moved || !(pair.runs_here() || pair.works_elsewhere()) {
+            self.hindered_at.set(Instant::now());
+        }
+        // A host that has just booted may need the change to recover.
+        if let Some(host) = reboot.filter(|host| !host.eq_ignore_ascii_case(&self.host) || pair.works_elsewhere()) {
+            return Some(Wait::of(&Obstacle::Reboot(host), service));
+        }
+        match pair.turn(self.hindered_at.get().elapsed(), is_new) {
+            Turn::Test | Turn::Copy => None,
+            Turn::Wait => Some(Wait {
+                text: format!("the active instance of {service} goes first"),
+                normal_duration: RECOVERY_TIME,
+            }),
         }
     }
 
@@ -230,20 +247,26 @@ impl<'c> RolloutLock<'c> {
     }
 
     /// Waits until as many instances work on this host as before the restart, which has just ended, and have done so for a while. After
-    /// [`RECOVERY_TIME`] without them, it reports the change as unapplied, and keeps waiting.
-    pub(super) async fn wait_until_working(&self, held: HeldLock) -> anyhow::Result<()> {
-        if held.working_before == 0 {
-            return Ok(());
+    /// [`RECOVERY_TIME`] without them, it reports the change as unapplied, and keeps waiting. Only a test ends with a verdict instead.
+    pub(super) async fn wait_until_working(&self, held: HeldLock) -> anyhow::Result<Result<(), Verdict>> {
+        let host_count = held.working_before.max(held.is_test().into());
+        if host_count == 0 {
+            return Ok(Ok(()));
         }
-        let baseline = Baseline { state: InstanceState::Warning, host_count: held.working_before, cluster_count: None };
+        let baseline = Baseline { state: InstanceState::Warning, host_count, cluster_count: None };
         let restarted = Instant::now();
         let mut working_since: Option<Instant> = None;
         let mut has_noted = false;
         loop {
             let mut own = self.with_retry(async || self.instances().await).await?;
+            let pair = if held.is_test() { Pair::of(&self.host, &own) } else { None };
+            if let Some(verdict @ (Verdict::Failed | Verdict::Interrupted)) = pair.as_ref().map(Pair::verdict) {
+                return Ok(Err(verdict));
+            }
+            let is_untested = pair.is_some_and(|pair| !pair.works_here());
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
             let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
-            if !baseline.is_met(&self.host, &facts) {
+            if is_untested || !baseline.is_met(&self.host, &facts) {
                 working_since = None;
                 if restarted.elapsed() >= RECOVERY_TIME {
                     let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
@@ -258,7 +281,7 @@ impl<'c> RolloutLock<'c> {
             if has_settled {
                 let facts_since_restart = self.facts_since_restart(&own, restarted).await?;
                 if baseline.is_met(&self.host, &facts_since_restart) {
-                    return Ok(());
+                    return Ok(Ok(()));
                 }
                 if !has_noted {
                     has_noted = true;
@@ -292,6 +315,20 @@ impl<'c> RolloutLock<'c> {
         Ok(all)
     }
 
+    /// Reports that a change has failed its test, and returns when an operator has deleted the lock.
+    pub(super) async fn keep_after_failed_test(&self) -> anyhow::Result<()> {
+        let why = format!(
+            "{} has failed with it, so this host has its previous files again; correct the keys, or try again with `konsulctl kv delete {}`",
+            self.service, self.key
+        );
+        self.context.output.warn(&why);
+        unit_status::report_unapplied(&why, self.context);
+        while self.is_held().await? {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Releases the lock, unless an operator has done so, and another host holds it now.
     pub(super) async fn release(&self, held: HeldLock) -> anyhow::Result<()> {
         let request = ApiRequest::delete(Path::kv(&self.key).with_param("cas", &held.index));
@@ -312,35 +349,4 @@ fn facts_without_warning(instance: &Instance) -> InstanceFacts<'_> {
 fn longest_check_interval(instances: &[Instance]) -> Duration {
     let checks = instances.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
     checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use konsul_api::catalog::{Check, Node};
-
-    #[test]
-    fn a_host_that_does_not_run_the_application_follows_the_active_one() {
-        let instance = |host: &str, state: &str| {
-            let status = if state == "active" { "passing" } else { "critical" }.to_owned();
-            let output = format!("text [state={state}]");
-            let check = Check { service_id: "web".to_owned(), status, output, ..Check::default() };
-            let node = Node { node: host.to_owned(), ..Node::default() };
-            Instance { node, checks: vec![check], ..Instance::default() }
-        };
-        for (own, other, waits_at_first, waits_later) in [
-            ("active", "standby", false, false),
-            ("crashed", "active", false, false),
-            ("standby", "active", true, false),
-            ("standby", "standby", true, true),
-            ("failed", "active", true, true),
-            ("stopped", "active", true, true),
-            ("failed", "failed", false, false),
-        ] {
-            let instances = [instance("a", own), instance("b", other)];
-            let waits =
-                [Duration::ZERO, PRECEDENCE_TIME].map(|time| wait_of_standby("a", "web", &instances, time).is_some());
-            assert_eq!(waits, [waits_at_first, waits_later], "{own}, {other}");
-        }
-    }
 }

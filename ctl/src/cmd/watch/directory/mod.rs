@@ -120,6 +120,11 @@ impl KeyDirectory {
         has_same_names && Change::new(Some(&tree), files, self.access).outdated.into_iter().all(&is_ignored)
     }
 
+    /// Returns the files that were written last, or `None` if there are none or they cannot be read.
+    pub(super) fn read_files(&self) -> Option<Files> {
+        self.written.clone().or_else(|| self.tree().ok()??.read().ok())
+    }
+
     fn is_on_disk(&self, files: &Files) -> bool {
         let Ok(Some(tree)) = self.tree() else { return false };
         tree.lists(files) && Change::new(Some(&tree), files, self.access).is_empty()

@@ -41,6 +41,17 @@ impl FileTree {
         self.paths.iter().eq(files.keys())
     }
 
+    pub(super) fn read(&self) -> io::Result<Files> {
+        let mut files = Files::new();
+        for path in &self.paths {
+            let (directory, name) = split(path);
+            let mut content = Vec::new();
+            self.dir.open_dir(directory)?.open_file(name)?.read_to_end(&mut content)?;
+            files.insert(path.clone(), content);
+        }
+        Ok(files)
+    }
+
     fn has_file(&self, path: &Path, content: &[u8], access: FileAccess) -> io::Result<bool> {
         let (directory, name) = split(path);
         let file = self.dir.open_dir(directory)?.open_file(name)?;
