@@ -154,7 +154,7 @@ pub struct BackupReport {
     /// Where the archive is. Outside of the cluster's backup destination, it is an extra copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination: Option<BackupDestination>,
-    /// The period that a test has read back from the destination.
+    /// The period that a test has read back from the destination. With the kind `log`: what retention has left of that period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restorable: Option<RestorablePeriod>,
     /// The settings of the answering node's host. Everything else in such a report is ignored.
@@ -332,7 +332,8 @@ pub struct BackupStatus {
     /// The members by their ids; empty until one has reported its settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<MemberBackupSettings>,
-    /// The period that the last successful test has read back from the destination. `failures` may have a later test.
+    /// The period that the last successful test has read back from the destination. `failures` may have a later test. If each server
+    /// has its own backups, it is the longest period of a present server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restorable: Option<RestorablePeriod>,
     /// The last extra copy that was verified. It does not count as a backup of the cluster.
@@ -347,6 +348,23 @@ pub struct BackupStatus {
     /// The directory that a server has found to be shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_directory: Option<String>,
+    /// The present servers that keep backups of their own, on a local disk or in a second site.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub server_copies: Vec<ServerCopy>,
+    /// Whether all reported backups are on the disks of the servers, so that the loss of all hosts takes them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_on_servers: bool,
+}
+
+/// The backups that only one server has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerCopy {
+    /// The name of the server.
+    pub node: String,
+    /// A path, or an address like `s3://bucket/prefix`.
+    pub location: String,
+    /// The period that the server's last successful test has read back; `null`: there was no test yet.
+    pub restorable: Option<RestorablePeriod>,
 }
 
 impl BackupStatus {
