@@ -7,7 +7,7 @@
 #   script         a start script with RemainAfterExit=
 #   address        takes an address in ExecStartPre=, drops it in ExecStopPost=, and has no process
 #   sudoer         a program below sudo
-#   slow           has TimeoutStopSec=1h, and needs longer to stop than the lock delay
+#   slow           has TimeoutStopSec=1h, and needs longer to stop than a lost lock allows
 
 # shellcheck disable=SC2034 # for hosts.bash
 ROOT_PACKAGES=systemd,systemd-sysv,dbus,libnss-systemd,iproute2,procps,ca-certificates,sudo,needrestart,dpkg-repack,gunicorn,nginx,memcached,haproxy,postgresql,postfix,keepalived,cron

@@ -6,17 +6,13 @@
 # Host 1 is the server, and 2 and 3 are agents. The tests depend on each other and run in this order.
 
 load hosts
-load pages
 load fleet
 load holders
 load pairs
 
-MANUAL=../daemon/docs/applications
-
 setup_file() {
   export HOSTS="1 2 3" PYTHONDONTWRITEBYTECODE=1
   hosts_up kh
-  hosts_user "$REPO/runbooks/$MANUAL.md"
   name_units
   on 1 systemctl stop nginx memcached haproxy postgresql postfix cron
   on_each "$HOSTS" install_konsul
@@ -63,7 +59,13 @@ standby_takes_over() {
   wait_until "DNS has that host" 30 is_in_dns $STANDBY ${UNITS//@/}
 }
 
-clear_failures() { on "$1" systemctl reload $(printf 'konsul-failover@%s.service ' $UNITS); }
+# guard_unit HOST UNIT: writes the files of a pair, as the manual describes them. One token serves all units.
+guard_unit() {
+  on "$1" cp /etc/konsul/pairs.token "/etc/konsul/$2.token"
+  on "$1" install -D --mode=644 /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$2.service.d/lock.conf"
+  # That one has no process.
+  page_service "$2" | sed 's/{ unit = "address.service" }, //' | put_file "$1" "/etc/konsul/services.d/${2//@/}.hcl"
+}
 
 # Gives PostgreSQL a client, for which a stop with SIGTERM would wait.
 connect_client() {
@@ -89,30 +91,18 @@ start_job() {
 
 job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inactive ]] && ! on 2 pgrep --exact report; }
 
-@test "the page makes a standby pair of each unit, also while both hosts run it" {
-  local unit n names
-  page_begin $MANUAL
-  printf '%s\n' '[Unit]' 'ConditionPathExists=/run/konsul-lock/%N/held' >"$BATS_TEST_TMPDIR/socket.conf"
-  for n in 2 3; do put_file $n /etc/systemd/system/activated.socket.d/lock.conf <"$BATS_TEST_TMPDIR/socket.conf"; done
-  # One token serves all units.
-  typed_again 3 1 "--keys worker/" 's|--keys worker/|--keys konsul/locks/|'
-  copy worker.token 1 2 3
+@test "each unit becomes a standby pair, also while both hosts run it" {
+  local unit n token
+  token=$(on 1 konsulctl acl token create --keys konsul/locks/ --keys jobs/report)
   for n in 2 3; do
-    for unit in $UNITS; do
-      names="s|/etc/konsul/\$|&$unit.token|; s|worker.service|$unit.service|; /systemctl/s|worker|$unit|g"
-      [[ $unit == slow ]] || names+='; s/ &&$//; /systemctl/d'
-      typed_again 4 $n "restart worker" "$names"
-      # That one has no process.
-      page_service "$unit" | sed 's/{ unit = "address.service" }, //' | put_file $n "/etc/konsul/services.d/${unit//@/}.hcl"
-    done
-    on $n systemctl reload konsul
-    on $n systemctl enable --now $UNITS
+    printf '%s\n' '[Unit]' 'ConditionPathExists=/run/konsul-lock/%N/held' | put_file $n /etc/systemd/system/activated.socket.d/lock.conf
+    for unit in pairs report; do put_file $n /etc/konsul/$unit.token 0600 <<<"$token"; done
+    for unit in $UNITS; do guard_unit $n "$unit"; done
+    on $n install -D --mode=644 /usr/share/konsul/once.conf /usr/local/lib/systemd/system/report.timer.d/once.conf
+    on $n sh -c 'systemctl daemon-reload && systemctl reload konsul'
+    on $n systemctl enable --now $UNITS report.timer
     wait_until "host 2 runs all units" 60 runs 2 $UNITS
   done
-  typed_again 5 1 "--keys jobs/report"
-  copy report.token 1 2 3
-  typed_again 6 "2 3" "enable --now report.timer"
-  grep konsul-once@report.service "$TYPED"
   find_active
   wait_until "host 3 has stopped what it ran" 30 eval '! on 3 pgrep --exact "postgres|nginx|master|cron"'
   in_background watcher "$BATS_TEST_DIRNAME/holders.py" "$HOSTS_DIR"/[23]/nspawn report \
@@ -158,7 +148,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   on $ACTIVE systemctl start address
 }
 
-@test "a failure to start hands over, and is a problem until an operator clears it" {
+@test "a failure to start hands over, and is a problem until a start has succeeded" {
   local unit
   find_active
   for unit in $UNITS; do printf '%s\n' '[Service]' ExecStartPre=false | put_file $ACTIVE "/run/systemd/system/$unit.service.d/broken.conf"; done
@@ -168,11 +158,11 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   wait_until "the status reports it" 30 problem_has slow "the last start has failed"
   on $ACTIVE sh -c 'rm /run/systemd/system/*.d/broken.conf && systemctl daemon-reload'
   wait_until "its holders wait" 30 stands_by $ACTIVE $UNITS
-  on $ACTIVE systemctl restart $UNITS
-  wait_until "they wait again" 30 stands_by $ACTIVE $UNITS
-  wait_until "a restart has not cleared it" 30 problem_has slow "the last start has failed"
-  clear_failures $ACTIVE
-  wait_until "it is a standby again" 30 everything_works
+  # The next start that succeeds clears the failure.
+  on $STANDBY systemctl stop $UNITS
+  wait_until "host $ACTIVE runs all units" 120 runs $ACTIVE $UNITS
+  on $STANDBY systemctl start $UNITS
+  wait_until "everything works" 60 everything_works
 }
 
 @test "sessions that end during a partition free no lock before its unit has stopped" {
@@ -238,10 +228,9 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   [[ -z $(on $ACTIVE systemctl list-jobs --no-legend) ]]
 }
 
-@test "a reboot hands over without a lock delay" {
+@test "a reboot hands over without losing a lock" {
   local before since=$EPOCHSECONDS
   find_active
-  clear_failures $STANDBY
   before=$(init_of $ACTIVE)
   on $ACTIVE konsulctl reboot || true
   wait_until "host $ACTIVE has stopped" 120 is_gone "$before"
@@ -308,9 +297,8 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
 # lock_unit NAME LINE...: runs a further service under a lock, on host 2 only.
 lock_unit() {
   put_unit 2 "$@"
-  on 2 cp /etc/konsul/slow.token "/etc/konsul/$1.token"
-  on 2 install -D /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$1.service.d/lock.conf"
-  on 2 systemctl daemon-reload
+  guard_unit 2 "$1"
+  on 2 sh -c 'systemctl daemon-reload && systemctl reload konsul'
   on 2 systemctl start "$1"
   wait_until "$1 runs" 30 runs 2 "$1"
 }
@@ -344,9 +332,10 @@ lock_unit() {
 @test "after a lost lock, a process that keeps starting its successor is killed" {
   printf '%s\n' '#!/bin/sh' 'sleep 0.01; /usr/local/bin/step &' | put_file 2 /usr/local/bin/step 0755
   lock_unit chain "ExecStart=sh -c \"trap '' TERM; step; exec sleep infinity\"" TimeoutStopSec=1h
-  on 1 konsulctl sessions end "$(session_of konsul/locks/chain)"
-  # The holder waits again only after the last process of its service has ended.
-  wait_until "the holder waits" 30 eval '[[ $(property 2 StatusText konsul-failover@chain) == standby* ]]'
+  before=$(session_of konsul/locks/chain)
+  on 1 konsulctl sessions end "$before"
+  # The holder takes the lock again only after the last process of its service has ended.
+  wait_until "it has the lock again" 60 eval 'session_of konsul/locks/chain | grep --invert-match "$before"'
   on 2 rm /usr/local/bin/step
   on 2 systemctl kill --signal=KILL chain || true
   on 2 systemctl stop chain

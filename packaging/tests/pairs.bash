@@ -4,7 +4,8 @@
 #   worker   has Restart=
 #   sysv     a script in /etc/init.d, for which systemd generates a unit with RemainAfterExit=
 #
-# Both are web servers. They exit at their start if /etc/broken exists or their setting is "broken", and fail each request while /run/sick exists.
+# Both are web servers. They exit at their start if /etc/broken exists or their setting begins with "broken". /run/sick stands for a database
+# that is down: they fail each request while it exists, and for good if it existed at their start.
 
 # property HOST NAME UNIT...: prints the different values that the units have.
 property() { on "$1" systemctl show --value --property="$2" "${@:3}" | grep . | sort --unique; }
@@ -27,9 +28,6 @@ problem_has() {
   admin_get cluster/problems | jq --arg id "service/$1" '.problems[] | select(.id == $id) | .cause' | grep --fixed-strings -- "$2"
 }
 
-# clear_failure HOST HOLDER. systemd skips the reload of a unit that is starting.
-clear_failure() { wait_until "$2 is reloaded" 30 on "$1" sh -c "systemctl is-active $2 && systemctl reload $2"; }
-
 # has_state HOST STATE SERVICE...
 has_state() {
   local name
@@ -38,9 +36,9 @@ has_state() {
   done
 }
 
-# page_service UNIT: prints the service file of the manual's recipe.
+# page_service UNIT: prints the service file of a pair.
 page_service() {
-  grep '^service { name = "worker"' "$REPO/daemon/docs/applications.md" | sed "s/\"worker\"/\"${1//@/}\"/; s/worker\.service/$1.service/g"
+  echo "service { name = \"${1//@/}\" checks = [{ unit = \"$1.service\" }, { unit = \"konsul-failover@$1.service\" }] }"
 }
 
 # Forms the cluster, and gives hosts 2 and 3 both services. They know nothing of Konsul yet.
@@ -64,14 +62,15 @@ install_pairs() {
 #!/usr/bin/python3 -S
 import os, socket, sys, time
 setting = "/etc/worker/settings/mode"
-if os.path.exists("/etc/broken") or sys.argv[1] == "8080" and os.path.exists(setting) and open(setting).read() == "broken":
+if os.path.exists("/etc/broken") or sys.argv[1] == "8080" and os.path.exists(setting) and open(setting).read().startswith("broken"):
     time.sleep(1.5 if sys.argv[1] == "8080" else 0)
     sys.exit("broken")
+connected = not os.path.exists("/run/sick")
 server = socket.create_server(("", int(sys.argv[1])))
 while True:
     with server.accept()[0] as client:
         client.recv(4096)
-        client.sendall(b"HTTP/1.0 %d X\r\n\r\n" % (500 if os.path.exists("/run/sick") else 200))
+        client.sendall(b"HTTP/1.0 %d X\r\n\r\n" % (200 if connected and not os.path.exists("/run/sick") else 500))
 END
   put_unit "$1" worker Restart=on-failure 'ExecStart=/usr/local/bin/serve 8080'
   put_file "$1" /etc/init.d/sysv 0755 <<'END'
