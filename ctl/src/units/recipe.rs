@@ -5,7 +5,7 @@ use super::{
     request::{Endpoint, Form, OnChange, Probe, Request, Settings},
     systemd::{Unit, UnitFile},
 };
-use crate::format::hcl::quote_string;
+use crate::{client::server::ADMIN_SOCKET, format::hcl::quote_string};
 use std::path::Path;
 
 pub(super) const DROP_IN: &str = "konsul.conf";
@@ -87,9 +87,9 @@ pub(super) fn service_drop_in(name: &str, service: &Unit, files: &[UnitFile], wa
     OwnFile::new(name, format!("{DROP_IN_ROOT}/{}.d/{DROP_IN}", service.id()), &(lines.join("\n") + "\n"))
 }
 
-/// The variables of the application may name another server or a token. `drain` only needs systemd's `EXIT_CODE`.
+/// Names the socket, because the variables of the application may name another server.
 pub(super) fn drain_command(name: &str) -> String {
-    format!("-+/bin/sh -c 'exec env -i $${{EXIT_CODE:+EXIT_CODE=$$EXIT_CODE}} /usr/bin/konsulctl drain {name}'")
+    format!("-+konsulctl drain {name} --server unix://{ADMIN_SOCKET}")
 }
 
 /// Returns the assignments of `[Service]` that systemd applies before [`DROP_IN`].
