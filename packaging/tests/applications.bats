@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2030,SC2031 # each test is a subshell
 # daemon/docs/applications.md as typed, on hosts with a real systemd and access control. `scripts/test applications` runs it.
-# Hosts 1 to 3 are servers, and 4 and 5 agents with the applications.
+# Hosts 1 to 3 are servers, 4 and 5 agents with the applications, and 6 an agent with the proxies.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -15,7 +15,7 @@ PERIOD=5
 
 setup_file() {
   export SERVERS="1 2 3" APPLICATIONS="web nginx redis dnsmasq script ttl" ROUNDS=3 PYTHONDONTWRITEBYTECODE=1
-  export HOSTS="$SERVERS 4 5" PROGRAM=$BATS_TEST_DIRNAME/applications.py
+  export HOSTS="$SERVERS 4 5 6" PROGRAM=$BATS_TEST_DIRNAME/applications.py
   hosts_up ka
   export PAGE_OF_RECIPES=$REPO/runbooks/$MANUAL.md
   hosts_user "$PAGE_OF_RECIPES"
@@ -25,6 +25,7 @@ setup_file() {
   for n in ${SERVERS#1}; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
   wait_until "the servers are healthy" 60 is_well
   on_each "4 5" join_as_agent
+  on 1 konsulctl cluster generate-token --role agent --apps report | on 6 konsulctl cluster join -
   on_each "$HOSTS" install_applications
 }
 
@@ -32,20 +33,10 @@ teardown() { if_failed tell_applications; }
 
 tell_applications() {
   local n
-  tail --lines=15 "$HOSTS_DIR"/{load,haproxy,nginx,dns-*}
+  tail --lines=15 "$HOSTS_DIR"/{load,nginx,dns-*}
   on 1 konsulctl status
   for n in 4 5; do
     on "$n" journalctl --no-pager --lines=60 --unit={web,nginx,redis-server,dnsmasq,script,ttl,worker,report,'konsul-*@*'} || true
-  done
-}
-
-# from_page HOSTS PATH...: gives the hosts these files of the page.
-from_page() {
-  local n path
-  for n in $1; do
-    for path in "${@:2}"; do page_file "$path" | put_file "$n" "$path"; done
-    on "$n" systemctl daemon-reload
-    on "$n" systemctl reload konsul
   done
 }
 
@@ -64,8 +55,8 @@ start_proxies() {
     printf '%s\n' defaults '  mode http' '  retries 0' '  timeout connect 20s' '  timeout client 30s' '  timeout server 30s'
     printf '%s\n' 'frontend web' '  bind :8081' '  default_backend web'
     page_file /etc/haproxy/haproxy.cfg
-  } >"$HOSTS_DIR/haproxy.cfg"
-  on_network 1 haproxy haproxy -db -f "$HOSTS_DIR/haproxy.cfg"
+  } | put_file 6 /etc/haproxy/haproxy.cfg
+  on 6 systemctl enable --now haproxy
   cat >"$HOSTS_DIR/nginx.conf" <<END
 daemon off; master_process off; pid nginx.own; error_log stderr; events {}
 http {
@@ -73,8 +64,8 @@ http {
   server { listen 8082; location / { $(page_file /etc/nginx/snippets/web.conf) } }
 }
 END
-  on_network 1 nginx nginx -p "$HOSTS_DIR" -e stderr -c nginx.conf
-  wait_until "both proxies serve" 30 on 1 curl --fail --fail-early http://localhost:808{1,2}/
+  on_network 6 nginx nginx -p "$HOSTS_DIR" -e stderr -c nginx.conf
+  wait_until "both proxies serve" 30 on 6 curl --fail --fail-early http://localhost:808{1,2}/
 }
 
 passing_hosts() { on 1 konsulctl services "$1" --passing --json | jq --raw-output '[.[].Node.Node] | join(" ")'; }
@@ -93,7 +84,7 @@ no_request_has_failed() {
 }
 
 # shellcheck disable=SC2086 # a list
-start_load() { on_network 1 load "$PROGRAM" load http://localhost:808{1,2}/ $APPLICATIONS; }
+start_load() { on_network 6 load "$PROGRAM" load http://localhost:808{1,2}/ $APPLICATIONS; }
 
 change_all() {
   local name
@@ -107,7 +98,7 @@ deploy() {
 }
 
 # Prints the number of the period of each run of the job.
-periods() { cat "$HOSTS_DIR"/[145]/root/var/log/report | jq ".started[:19] + \"Z\" | fromdate / $PERIOD | floor" | sort --numeric-sort; }
+periods() { cat "$HOSTS_DIR"/[456]/root/var/log/report | jq ".started[:19] + \"Z\" | fromdate / $PERIOD | floor" | sort --numeric-sort; }
 has_periods() { [[ $(periods | wc --lines) -ge $1 ]]; }
 
 # Waits until one host is active and the other one its standby, and sets ACTIVE and STANDBY.
@@ -133,46 +124,57 @@ has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *report.service* ]];
 cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
-@test "the tasks need at most 45 lines, and no script but the wait for the start" {
-  (($(page_files . | wc --lines) + $(grep --count 'token create' "$PAGE_OF_RECIPES") <= 45))
-  ! page_files . | grep --invert-match ' ExecStartPost=' | grep --word-regexp --extended-regexp 'jq|base64|sleep|sh|bash' || false
-}
-
-@test "the page sets up services with their settings, a standby, a job and an external host" {
-  local name n
+@test "the page sets up a service with a password, a standby and a job, with one command each and no token" {
+  local n
   page_begin $MANUAL
-  on_each "4 5" add_recipes
-  from_page "4 5" /etc/konsul/services.d/worker.hcl
-  typed 1 "--keys web/"
-  copy web.token 1 4 5
-  typed "4 5" "enable --now konsul-watch@web"
-  typed 1 "--keys worker/"
-  copy worker.token 1 4 5
-  typed "4 5" "restart worker"
-  typed 1 "--keys jobs/report"
-  copy report.token 1 4 5
-  typed "1 4 5" "enable --now report.timer"
+  typed 1 "nodes allow n4"
+  typed_again 1 1 "nodes allow n4" s/n4/n5/
+  typed 1 "kv put web/password"
+  typed "4 5" "unit service web"
+  typed "4 5" "unit standby worker"
+  grep --quiet "standby of worker, which runs on n4" "$TYPED"
+  typed "4 5 6" "unit once report"
   wait_until "the job has run" 30 has_periods 1
   typed 1 "kv get jobs/report"
   in_background database "$PROGRAM" database "$(address 254)"
   typed 1 "services register --host" "s/10.0.0.7/$(address 254)/g"
   page_end
-  for name in ${APPLICATIONS#web }; do
-    typed_again 1 1 "--keys web/" "/kv put/d; $(names_of "$name")"
-    set_value "$name" first
-    copy "$name.token" 1 4 5
-    typed_again 2 "4 5" "enable --now konsul-watch@web" "$(names_of "$name")"
+  for n in 4 5 6; do
+    [[ -z $(on "$n" find /etc/konsul -name '*.token') && -z $(on "$n" dpkg --verify konsul) ]]
   done
-  for name in $APPLICATIONS; do
-    for n in 4 5; do
-      wait_until "$name has its files on host $n" 60 on "$n" sh -c "ls /etc/$name/settings/*"
-      on "$n" systemctl enable --now "$(unit_of "$name")"
-    done
+  start_proxies
+}
+
+@test "a rollout, a hand-over and the job work, and no web request fails" {
+  local before
+  before=$(periods | wc --lines)
+  APPLICATIONS=web start_load
+  set_value web second
+  wait_until "both instances have the password" 90 eval 'has_no_rollout && serves web second 4 5'
+  find_active
+  on "$ACTIVE" systemctl stop worker
+  wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"
+  on "$ACTIVE" systemctl start worker
+  find_active
+  wait_until "the job has run again" 60 has_periods $((before + 2))
+  [[ -z $(periods | uniq --repeated) ]]
+  no_request_has_failed
+  wait_until "everything works" 60 headline_is "Everything works"
+}
+
+@test "other kinds of units take one command too, and files that were written by hand work with a token" {
+  local name n
+  for name in ${APPLICATIONS#web }; do set_value "$name" first; done
+  on 1 konsulctl acl token create --keys ttl/ --service ttl --description ttl >"$HOSTS_DIR/ttl.token"
+  for n in 4 5; do
+    on 1 konsulctl nodes allow "n$n" nginx redis dnsmasq script
+    # shellcheck disable=SC2046 # words
+    for name in nginx redis dnsmasq script; do on "$n" konsulctl unit service $(options_of $name); done
+    add_by_hand "$n"
   done
   wait_until "all instances pass" 60 all_pass
   [[ $(on 4 stat --format='%U %a' /etc/nginx/settings/site.conf) == "www-data 600" ]]
   [[ $(on 1 konsulctl kv history web/password) == *alice@n1* ]]
-  start_proxies
   wait_until "everything works" 60 headline_is "Everything works"
 }
 
@@ -192,13 +194,13 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
 @test "HAProxy keeps its servers while konsuld is down on its host" {
   # A run that lost its daemon with the lock in hand would keep that lock from the other hosts, whose periods a later test counts.
-  on 1 systemctl stop report.timer
-  wait_until "host 1 runs no job" 30 eval '! on 1 systemctl is-active konsul-once@report'
-  on 1 systemctl stop konsul.service 'konsul-*.socket'
+  on 6 systemctl stop report.timer
+  wait_until "host 6 runs no job" 30 eval '! on 6 systemctl is-active konsul-once@report'
+  on 6 systemctl stop konsul.service 'konsul-*.socket'
   # By default, it would drop them after 30 s.
   sleep 35
-  run on 1 curl --fail http://localhost:8081/
-  on 1 systemctl start konsul report.timer
+  run on 6 curl --fail http://localhost:8081/
+  on 6 systemctl start konsul report.timer
   [[ $status == 0 ]]
   wait_until "everything works" 60 headline_is "Everything works"
 }
@@ -243,10 +245,10 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
 @test "a watch whose token has lost its permission is reported" {
   local rules
-  rules=$(on 1 konsulctl acl policy show keys-web --json | jq --raw-output .Rules)
-  on 1 konsulctl acl policy write keys-web - <<<'key_prefix "web/" { policy = "deny" }'
-  wait_until "that is a problem" 60 is_reported service/web-settings
-  on 1 konsulctl acl policy write keys-web - <<<"$rules"
+  rules=$(on 1 konsulctl acl policy show keys-ttl --json | jq --raw-output .Rules)
+  on 1 konsulctl acl policy write keys-ttl - <<<'key_prefix "ttl/" { policy = "deny" }'
+  wait_until "that is a problem" 60 is_reported service/ttl-settings
+  on 1 konsulctl acl policy write keys-ttl - <<<"$rules"
   wait_until "everything works" 60 headline_is "Everything works"
   all_serve corrected
 }
@@ -267,7 +269,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   on "$(leader_host)" systemctl kill --signal=KILL konsul
   wait_until "the job has run 50 times" 300 has_periods $((before > 45 ? before + 5 : 50))
   diff <(periods) <(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")
-  for n in 1 4 5; do
+  for n in 4 5 6; do
     on "$n" systemctl disable --now report.timer
     ! journal_has "$n" "Failed with result" konsul-once@report.service || false
   done
@@ -310,7 +312,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "a running job makes a reboot wait, and its failure is reported, and repeated by a skip on its own host" {
-  local job=(env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 --
+  local job=(konsulctl lock jobs/report --once-per 2100-01-01 --
     sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
   on 1 konsulctl kv delete jobs/report
   on 4 systemd-run --unit=failing "${job[@]}"
@@ -325,7 +327,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "a job that a power cut has killed is still reported after the boot" {
-  on 4 systemd-run env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 -- sleep infinity
+  on 4 systemd-run konsulctl lock jobs/report --once-per 2100-01-01 -- sleep infinity
   wait_until "the job runs" 60 on 1 konsulctl kv get jobs/report
   host_stop 4
   host_boot 4
@@ -359,6 +361,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "the standby takes over after a stop, and a service without an active instance is a problem" {
+  local n
   on_network 1 dns-worker "$PROGRAM" resolver worker
   find_active
   [[ $(on "$STANDBY" systemctl status konsul-failover@worker) == *"standby: waiting for the lock on konsul/locks/worker, held by n$ACTIVE"* ]]
@@ -367,24 +370,23 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"
   on "$ACTIVE" systemctl start worker
   find_active
-  # No host gets the lock during the lock delay.
-  on 1 konsulctl sessions end "$(on 1 konsulctl sessions list --json | jq --raw-output '.[] | select(.locks[]?.key == "konsul/locks/worker") | .id')"
+  for n in $STANDBY $ACTIVE; do on "$n" systemctl stop worker; done
   wait_until "that is a problem" 30 headline_is "worker is down"
+  for n in $ACTIVE $STANDBY; do on "$n" systemctl start worker; done
   find_active
   workers_are_right
   stop_background dns-worker
 }
 
-@test "nginx and Redis keep their other recipes as a standby pair, and a change moves neither" {
+@test "nginx and Redis keep their settings as a standby pair, and a change moves neither" {
   local name n before
   active_host() { passing_hosts "$1" | sed --quiet 's/^n\([45]\)$/\1/p' | grep .; }
   is_served() { has_no_rollout && serves "$1" "$2" "$(active_host "$1")"; }
-  lock_index() { on 1 konsulctl kv get "konsul/locks/$(unit_of "$1")" --json | jq --exit-status .LockIndex; }
+  lock_index() { on 1 konsulctl kv get "konsul/locks/$1" --json | jq --exit-status .LockIndex; }
   for name in nginx redis; do
-    # The lock has the name of the unit.
-    accessor=$(on 1 konsulctl acl token list --json | jq --raw-output --arg name $name '.[] | select(.Description == $name) | .AccessorID')
-    on 1 konsulctl acl token update "$accessor" --keys "$(unit_of $name)/"
-    for n in 4 5; do add_standby_recipe $n $name; done
+    on 5 systemctl stop "$(unit_of $name)"
+    # shellcheck disable=SC2046 # words
+    for n in 4 5; do on $n konsulctl unit standby $(options_of $name); done
     wait_until "one $name is active" 60 active_host $name
     before=$(lock_index $name)
     set_value $name paired

@@ -1,44 +1,35 @@
-# The applications of applications.bats, and how each adapts the files of the page, which are written for "web". For bats, after hosts.bash.
+# The applications of applications.bats, and the command of each. The page is written for "web". For bats, after hosts.bash.
 # shellcheck shell=bash
-# shellcheck disable=SC2028 # the backslashes are for sed
 #
 #   web      gunicorn with Type=notify and DynamicUser=; without threads, with which a reload resets connections
 #   nginx    Debian's unit; a change reloads it
 #   redis    Debian's unit, whose user owns the parent of the directory
 #   dnsmasq  Debian's unit; it watches the directory with inotify
 #   script   a start script with RemainAfterExit=
-#   ttl      registers itself with a TTL check, and deregisters at its end
+#   ttl      registers itself with a TTL check, and deregisters at its end; it has files that were written by hand, and a token
 
 # shellcheck disable=SC2034 # for hosts.bash
-ROOT_PACKAGES=systemd,systemd-sysv,dbus,libnss-systemd,procps,ca-certificates,sudo,curl,gunicorn,nginx,redis-server,dnsmasq
+ROOT_PACKAGES=systemd,systemd-sysv,dbus,libnss-systemd,procps,ca-certificates,sudo,curl,gunicorn,nginx,redis-server,dnsmasq,haproxy
 
 unit_of() { if [[ $1 == redis ]]; then echo redis-server; else echo "$1"; fi; }
 
-port_of() {
-  local -A ports=([web]=8080 [nginx]=8083 [redis]=6379 [dnsmasq]=53 [script]=8084 [ttl]=8085)
-  echo "${ports[$1]}"
-}
-
-# Prints the sed script with the changes that the tables of the page ask of this application.
-changes_of() {
-  local wait_for_port without_url='s|http = "[^"]*"|tcp = "localhost:8080"|'
-  wait_for_port=$(grep --only-matching 'ExecStartPost=+bash[^`]*' "${PAGE_OF_RECIPES%.md}-reference.md")
+# Prints the arguments of `konsulctl unit service` for an application.
+options_of() {
   case $1 in
-    web) echo '/^ExecStartPost=/d; s/ --owner web//; s|^Restart=|LoadCredential=settings:/etc/web/settings\n&|' ;;
-    nginx) echo 's/--owner web/--owner www-data/; s/try-restart/try-reload-or-restart/' ;;
-    redis) echo "$without_url; /^ExecStartPost=/d" ;;
-    dnsmasq) echo "$without_url; s|^ExecStartPost=.*|${wait_for_port//&/\\&}|; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
-    script) echo '/^Restart/d; s/try-restart/restart/' ;;
-    ttl) echo "/^service {\$/,/^}\$/c $(grep --only-matching 'check { name = "unit"[^`]*' "$PAGE_OF_RECIPES")" ;;
+    nginx) echo --port 8083 --http / --on-change reload --owner www-data ;;
+    redis) echo --port 6379 --unit redis-server ;;
+    dnsmasq) echo --port 53 --in-place --on-change nothing --owner dnsmasq ;;
+    script) echo --port 8084 --http / ;;
   esac
+  echo "$1 --settings /etc/$1/settings --wait 4m"
 }
 
 # Gives host $1 the applications, which know nothing of Konsul yet.
 install_applications() {
   local name script=/usr/local/bin/applications.py
-  on "$1" systemctl disable --now nginx redis-server dnsmasq
+  on "$1" systemctl disable --now nginx redis-server dnsmasq haproxy
   for name in night applications; do put_file "$1" "/usr/local/bin/$name.py" 0755 <"$BATS_TEST_DIRNAME/$name.py"; done
-  for name in script ttl worker report; do on "$1" useradd --system "$name"; done
+  for name in script ttl worker; do on "$1" useradd --system "$name"; done
   echo 'include /etc/nginx/settings/*.conf;' | put_file "$1" /etc/nginx/conf.d/settings.conf
   echo 'include /etc/redis/settings/redis.conf' >>"$HOSTS_DIR/$1/root/etc/redis/redis.conf"
   printf '%s\n' no-resolv hostsdir=/etc/dnsmasq/settings | put_file "$1" /etc/dnsmasq.d/settings.conf
@@ -49,13 +40,10 @@ install_applications() {
     "ExecStart=sh -c '$script plain 8084 /etc/script/settings/password &'"
   put_unit "$1" ttl User=ttl LoadCredential=token:/etc/konsul/ttl.token "ExecStart=$script registered 8085 /etc/ttl/settings/password"
   printf '#!/bin/sh\nexec %s worker\n' $script | put_file "$1" /usr/local/bin/worker 0755
-  printf '#!/bin/sh\nuntil konsulctl kv get jobs/report; do :; done\n' | put_file "$1" /usr/local/bin/report 0755
-  for name in worker report; do
-    put_unit "$1" $name User=$name ExecStart=/usr/local/bin/$name StandardOutput=append:/var/log/$name StandardError=journal
-  done
+  put_unit "$1" worker User=worker ExecStart=/usr/local/bin/worker StandardOutput=append:/var/log/worker StandardError=journal
   # The job prints its own record.
-  printf '%s\n' '[Service]' LoadCredential=token:/etc/konsul/report.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token |
-    put_file "$1" /etc/systemd/system/report.service.d/token.conf
+  put_unit "$1" report 'ExecStart=sh -c "until konsulctl kv get jobs/report; do :; done"' StandardOutput=append:/var/log/report \
+    StandardError=journal
   printf '%s\n' '[Timer]' "OnCalendar=*:*:0/$PERIOD" RandomizedDelaySec=2s AccuracySec=100ms '[Install]' WantedBy=timers.target |
     put_file "$1" /etc/systemd/system/report.timer
 }
@@ -67,37 +55,18 @@ page_files() {
 
 page_file() { page_files "^$1\$" | cut --delimiter=' ' --fields=2- | grep .; }
 
-# Prints the sed script that replaces the names of the page by those of an application.
-names_of() {
-  local unit
-  unit=$(unit_of "$1")
-  echo "s/\"web.service/\"$unit.service/; s/restart web\$/restart $unit/; s/\\bweb\\b/$1/g; s/8080/$(port_of "$1")/g"
-}
-
-adapted() { page_file "$2" | sed "$(changes_of "$1")" | sed "$(names_of "$1")"; }
-
-# Gives each application on host $1 the files of the recipes for a service and for settings.
-add_recipes() {
-  local name unit own_stop
-  for name in $APPLICATIONS; do
-    unit=$(unit_of "$name")
-    own_stop=$(on "$1" systemctl cat "$unit" | grep ^ExecStop= || true)
-    adapted "$name" /etc/konsul/services.d/web.hcl | put_file "$1" "/etc/konsul/services.d/$name.hcl"
-    adapted "$name" /etc/konsul/watch-web.conf | put_file "$1" "/etc/konsul/watch-$name.conf"
-    printf '[Service]\nExecStop=\n%s\n%s\n' "$(adapted "$name" /etc/systemd/system/web.service.d/konsul.conf)" "$own_stop" |
-      put_file "$1" "/etc/systemd/system/$unit.service.d/konsul.conf"
-  done
-}
-
-# add_standby_recipe HOST NAME
-add_standby_recipe() {
-  local unit
-  unit=$(unit_of "$2")
-  on "$1" sed --in-place "s/checks = \[/&{ unit = \"konsul-failover@$unit.service\" }, /" "/etc/konsul/services.d/$2.hcl"
-  on "$1" systemctl reload konsul
-  [[ $unit == "$2" ]] || on "$1" cp "/etc/konsul/$2.token" "/etc/konsul/$unit.token"
-  on "$1" install -D --mode=644 /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$unit.service.d/lock.conf"
-  on "$1" systemctl enable --now "$unit"
+# Sets up ttl on host $1 with the files of the page, and the token in $HOSTS_DIR/ttl.token.
+add_by_hand() {
+  local names='s/\bweb\b/ttl/g; s/8080/8085/g' check
+  check=$(grep --only-matching 'check { name = "unit"[^`]*' "${PAGE_OF_RECIPES%.md}-reference.md")
+  { echo "$check" && page_file /etc/konsul/services.d/web.hcl | sed '1,/^}/d'; } | sed "$names" | put_file "$1" /etc/konsul/services.d/ttl.hcl
+  { page_file /etc/konsul/watch-web.conf && echo KONSUL_HTTP_TOKEN_FILE=/etc/konsul/web.token; } | sed "$names" |
+    put_file "$1" /etc/konsul/watch-ttl.conf
+  page_file /etc/systemd/system/web.service.d/konsul.conf | sed "$names" | put_file "$1" /etc/systemd/system/ttl.service.d/konsul.conf
+  put_file "$1" /etc/konsul/ttl.token 0600 <"$HOSTS_DIR/ttl.token"
+  on "$1" sh -c 'systemctl daemon-reload && systemctl reload konsul && systemctl enable --now konsul-watch@ttl'
+  wait_until "ttl has its files on host $1" 60 on "$1" test -e /etc/ttl/settings/password
+  on "$1" systemctl enable --now ttl
 }
 
 # set_value NAME VALUE: changes the settings of an application, which then serves this value. It cannot use "broken".
