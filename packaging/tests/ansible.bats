@@ -21,6 +21,8 @@ setup_file() {
   tar --extract --file="$PLAY/ansible-role-konsul.tar.gz" --directory="$PLAY/roles"
   write_block inventory.ini
   write_block konsul.yml
+  mkdir "$PLAY/group_vars"
+  write_block group_vars/web.yml
   for n in $HOSTS; do
     name=n$n
     [[ $n != 4 ]] || name=web7
@@ -29,7 +31,16 @@ setup_file() {
     on "$n" rm -rf /etc/apt/sources.list /etc/apt/sources.list.d
     on "$n" mkdir /etc/apt/sources.list.d
   done
+  install_applications
   serve_repository
+}
+
+# Gives web7 the units that the page names.
+install_applications() {
+  local units=$HOSTS_DIR/4/root/etc/systemd/system
+  printf '%s\n' '[Service]' 'ExecStart=python3 -m http.server 8080' '[Install]' WantedBy=multi-user.target >"$units/web.service"
+  printf '%s\n' '[Service]' Type=oneshot ExecStart=true >"$units/report.service"
+  printf '%s\n' '[Timer]' OnCalendar=daily '[Install]' WantedBy=timers.target >"$units/report.timer"
 }
 
 teardown_file() {
@@ -81,6 +92,10 @@ nothing_changed() { [[ $(grep --count 'ok=.* changed=0 ' <<<"$output") -eq 4 ]];
 
 has_all_hosts() { on 1 konsulctl cluster status --json | jq --exit-status '(.members | length) == 3 and .agents.count == 1'; }
 
+apps_of_agent() { on 1 konsulctl nodes --json | jq --raw-output '.[] | select(.name == "n4") | .apps // [] | join(" ")'; }
+
+setting() { on 1 konsulctl settings show --json | jq --raw-output --arg name "$1" '.settings[] | select(.name == $name) | .value // "secret"'; }
+
 finds_service() { on "$1" konsulctl services | grep --quiet web; }
 
 @test "the role is packed twice with the same bytes" {
@@ -99,7 +114,40 @@ finds_service() { on "$1" konsulctl services | grep --quiet web; }
   wait_until "the cluster is healthy" 60 is_well
   wait_until "the cluster has three servers and an agent" 30 has_all_hosts
   wait_until "host 2 finds the service" 30 finds_service 2
+  [[ $(apps_of_agent) == "report web" && $(on 4 systemctl show --value --property=Unit report.timer) == konsul-once@report.service ]]
+  on 4 test -d /etc/web/settings
   play
+  nothing_changed
+}
+
+@test "the cluster stores its settings once, and no output shows a secret" {
+  local settings='{"konsul_cluster_settings": {"backup.keep": "all", "proxy.url": "http://a:hidden-word@127.0.0.1:9", "notify.after": null}}'
+  play --check --extra-vars "$settings"
+  [[ -z $(setting backup.keep) ]]
+  echo "$settings" >"$PLAY/vault.json"
+  play -vvv --extra-vars @vault.json
+  [[ $output != *hidden-word* && $(setting backup.keep) == all && $(setting proxy.url) == secret ]]
+  play --extra-vars "$settings"
+  nothing_changed
+  play --extra-vars '{"konsul_cluster_settings": {"proxy.url": null}}'
+  [[ -z $(setting proxy.url) ]]
+  run play --extra-vars '{"konsul_cluster_settings": {"backup.kep": "all"}}'
+  [[ $status -ne 0 && $output == *backup.kep* ]]
+}
+
+@test "only servers get the HTTPS port, the resolver is set up, and an application leaves with its grant" {
+  local https='{"https": {"listen": ["0.0.0.0:8501"]}}' n settings
+  run play --extra-vars "{\"konsul_settings\": $https}"
+  [[ $status -ne 0 && $output == *"Move it from konsul_settings to konsul_server_settings"* ]]
+  settings=$(jq --null-input --argjson https "$https" '{konsul_server_settings: $https, konsul_resolved: true, konsul_apps: ["web"],
+    konsul_units: [{name: "web", form: "service", port: 8080, tags: ["a", "b"]}, {name: "report", form: "remove"}]}')
+  for n in $HOSTS; do on "$n" systemctl unmask systemd-resolved.service; done
+  play --extra-vars "$settings"
+  on 1 bash -c ': </dev/tcp/127.0.0.1/8501'
+  ! on 4 grep https /etc/konsul/konsul.toml || false
+  [[ $(apps_of_agent) == web && $(on 4 systemctl is-enabled report.timer) == disabled ]]
+  wait_until "host 2 resolves the service" 30 on 2 resolvectl query b.web.service.consul
+  play --extra-vars "$settings"
   nothing_changed
 }
 

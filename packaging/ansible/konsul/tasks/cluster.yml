@@ -52,7 +52,7 @@
     - name: Create a token on a member
       ansible.builtin.command: >-
         konsulctl --server {{ konsul_socket }} cluster generate-token --ttl 10m --uses 1
-        --role {{ 'voter' if inventory_hostname in groups[konsul_group] else 'agent' }}
+        --role {{ 'voter' if konsul_is_server else 'agent' }}
       delegate_to: "{{ konsul_member }}"
       register: konsul_token
       changed_when: true

@@ -37,18 +37,15 @@
     validate: sh -c "test ! -x /usr/bin/konsuld || /usr/bin/konsuld --config %s --check-config"
   when: not (ansible_check_mode and konsul_directory is changed)
 
-# The times are compared, so that a run after a failed one restarts the service, too. This precedes the upgrade of the package, which
-# restarts the service without its sockets. Their addresses may have changed.
+# The times are compared, so that a run after a failed one restarts the service, too.
 - name: Restart the service if it is older than its settings
   ansible.builtin.shell: |
     set -e
     test -x /usr/bin/konsuld || exit 0
     started=$(TZ=UTC systemctl show --property=ExecMainStartTimestamp --value konsul.service)
     test "$(date --date="$started" +%s)" -lt "$(stat --format=%Y /etc/konsul/konsul.toml)" || exit 0
-    {{ konsul_ask_for_restart if inventory_hostname in groups[konsul_group] else '' }}
-    systemctl daemon-reload
-    systemctl stop konsul.service 'konsul-*.socket'
-    systemctl start konsul.service
+    {{ konsul_ask_for_restart if konsul_is_server else '' }}
+    systemctl restart konsul.service
     echo restarted
   register: konsul_restart
   changed_when: konsul_restart.stdout is search('restarted')
