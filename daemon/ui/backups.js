@@ -29,8 +29,11 @@ function answer({ saved, verified }) {
 const encryption = (destination) =>
   destination.encryption ? state('good', 'Encrypted with age') : state('warn', 'Not encrypted');
 
-/** @param {Backups} backups */
-function period({ restorable, failures = [] }) {
+/**
+ * @param {Backups['restorable'] | null} restorable
+ * @param {{ kind: string }[]} failures
+ */
+function period(restorable, failures) {
   if (!restorable) return 'not checked yet';
   // Both ends are rounded inward, so that a restore to either of them works.
   const last = Date.parse(restorable.until);
@@ -39,6 +42,26 @@ function period({ restorable, failures = [] }) {
   const span = first >= last ? ['only ', from] : ['from ', from, ' to ', until];
   const isInDoubt = failures.some(({ kind }) => kind !== 'settings');
   return isInDoubt ? [state('unknown', 'Unknown'), ' Before the failure: ', span] : [span, ', as last tested'];
+}
+
+/**
+ * Describes what the shared destination can restore, and what each server with backups of its own can.
+ *
+ * @param {Backups} backups
+ * @param {Problem[]} problems
+ */
+function periods({ restorable, failures = [], servers = [], server_copies = [] }, problems) {
+  const isSecondSite = (/** @type {{ node: string }} */ { node }) =>
+    servers.some((server) => server.node === node && server.settings.own_copy);
+  const ofCluster = failures.filter((failure) => !isSecondSite(failure));
+  return [
+    server_copies.every(isSecondSite) && h('div', {}, period(restorable, ofCluster)),
+    server_copies.map(({ node, restorable }) => {
+      const isDown = problems.some(({ reason, name }) => reason === 'member_down' && name === node);
+      const own = failures.filter((failure) => failure.node === node);
+      return h('div', {}, `on ${node}: `, isDown ? 'unknown, because it does not answer' : period(restorable, own));
+    }),
+  ];
 }
 
 /**
@@ -58,10 +81,11 @@ export function backups(view) {
   /** @param {Reader} reader */
   async function load(reader) {
     const [{ data }, problems] = await Promise.all([reader.get('cluster/backup'), allProblems(reader)]);
-    return { data: /** @type {Backups} */ (data), problems: problems.filter(({ kind }) => kind === 'backup') };
+    return { data: /** @type {Backups} */ (data), all: problems };
   }
 
-  return live(view, load, ({ data, problems }) => {
+  return live(view, load, ({ data, all }) => {
+    const problems = all.filter(({ kind }) => kind === 'backup');
     const { saved, verified, on_shelf, destination = (on_shelf ?? saved)?.destination } = data;
     const shared = destination && sharing(data, destination);
     const known = problems.length ? `Problem: ${problems[0].text}` : answer(data);
@@ -70,8 +94,12 @@ export function backups(view) {
       facts(
         ['Destination', destination ? h('span.mono', {}, destination.location) : 'none reported'],
         !!shared && ['Shared', shared],
+        !!data.only_on_servers && [
+          'Off-host copy',
+          [state('warn', 'None'), ' The loss of all servers takes every backup.'],
+        ],
         !!destination && ['Encryption', encryption(destination)],
-        ['Point-in-time recovery range', period(data)],
+        ['Point-in-time recovery range', periods(data, all)],
         ['Last backup', described(saved)],
         !!on_shelf && on_shelf.index !== saved?.index && ['Last backup at the destination', described(on_shelf)],
         ['Last successful restore test', described(verified)],

@@ -117,6 +117,7 @@ export async function live(view, load, draw) {
   async function refused(error, signal) {
     clearTimeout(watchdog);
     shown = null;
+    freshness.refreshedAt = Date.now();
     setOutage('view', null);
     const refusal = error instanceof Refusal ? error : null;
     if (refusal?.reason === 'unknown-token') await renew();

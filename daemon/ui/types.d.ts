@@ -343,8 +343,11 @@ interface Backups {
   destination?: BackupDestination;
   /** What the last successful test has read back. */
   restorable?: { from: string; until: string };
-  failures?: { kind: string }[];
-  servers?: object[];
+  failures?: { kind: string; node: string }[];
+  servers?: { node: string; settings: { own_copy?: boolean } }[];
+  /** The servers that keep backups of their own. */
+  server_copies?: { node: string; restorable: Backups['restorable'] | null }[];
+  only_on_servers?: boolean;
   shared_directory?: string;
   saved_by_host?: { location: string; on_local_disk: boolean }[];
 }

@@ -71,16 +71,21 @@ async function compareViews(cluster, visit, token, hosts) {
     assert.deepEqual(shown.sort(), expected.sort());
   });
   await compare('hosts/', async () => {
-    const expected = (await ctl('nodes')).map(({ name, status, services }) => [name, WORDS[status], `${services}`]);
+    const expected = (await ctl('nodes')).map(({ name, status, unchecked, services }) => [
+      name,
+      unchecked ? 'Not checked' : WORDS[status],
+      `${services}`,
+    ]);
     const shown = (await cells(visit, 'Hosts')).map((row) => [row[1], row[0], row.at(-1)]);
     assert.deepEqual(shown.sort(), expected.sort());
   });
   await compare('', async () => {
-    const status = await ctl('status');
-    const { headline, problems } = status.problems?.problems ? status.problems : status;
-    assert.equal(await visit.page.locator('h1').textContent(), headline);
-    const causes = problems.filter((problem) => !problem.explained_by).map(({ title }) => title);
-    assert.deepEqual((await cells(visit, 'Current problems')).map(([, title]) => title).sort(), causes.sort());
+    // The headline has the number of problems, and the JSON of this command lacks it.
+    const status = await cluster.ctlWithToken(token, ['status']).catch(({ stdout }) => stdout);
+    const titles = (await cells(visit, 'Current problems')).map(([, title]) => title);
+    const headline = await visit.page.locator('h1').textContent();
+    assert.equal(titles.length, status.match(/^ +Runbook/gm)?.length ?? 0, status);
+    for (const text of [headline, ...titles]) assert.ok(status.includes(text), `${text} is not in: ${status}`);
   });
 
   const visible = (await ctl('services')).map(({ name }) => name);
@@ -132,5 +137,5 @@ export async function comparison(cluster, browser) {
     await visit.text('stays available on the other servers');
     await visit.close();
   }
-  await cluster.env('start');
+  await cluster.restart();
 }

@@ -80,13 +80,13 @@ export async function datacenters(cluster, browser) {
   await visit.click('Keys', 'link');
   await menu.selectOption('dc1');
   await visit.page.getByRole('button', { name: 'New key', disabled: false }).waitFor();
-  assert.equal(await visit.page.locator('#outage p').count(), 0);
+  await visit.page.locator('#outage p').waitFor({ state: 'detached' });
 
   await visit.page.goto(`${ui}#/services/?dc=west`);
   await visit.text(/west (has no leader|cannot be reached)/);
   await other.env('start');
   await visit.heading('The only service that you may see is healthy');
-  assert.equal(await visit.page.locator('#outage p').count(), 0);
+  await visit.page.locator('#outage p').waitFor({ state: 'detached' });
 
   await cluster.ctl(['cluster', 'unlink', 'west']);
   await other.env('stop');

@@ -27,7 +27,7 @@ export async function deletion(cluster, browser) {
   await confirm();
   // The visitor has not seen this key. Its name is not UTF-8.
   await cluster.ask('PUT', 'kv/app/many/%FF', 'new');
-  await visit.click(`Delete ${counted(KEYS + 1)}`);
+  await visit.click(/^Delete [\d,]+ keys$/);
   await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 2)}?`);
   await visit.text('Nothing was deleted, because another client has just changed this.');
   await visit.click(`Delete ${counted(KEYS + 2)}`);

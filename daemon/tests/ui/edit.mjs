@@ -72,7 +72,6 @@ export async function edit(cluster, browser) {
   await visit.text('“secret/color” saved.');
   await visit.click('Delete…');
   await visit.text('This cannot be undone');
-  visit.mayFail = true;
   await visit.click('Delete');
   await visit.text('“secret/color” deleted.');
   await visit.close();

@@ -1,6 +1,6 @@
 // The table of failures: every view is open on a server and on an agent while each event happens.
 import assert from 'node:assert/strict';
-import { Visit, newContext } from './support.mjs';
+import { Visit, eventually, newContext } from './support.mjs';
 
 /** The address of each view, and its heading while everything works. */
 const VIEWS = [
@@ -96,7 +96,7 @@ export class Table {
   /** Each view returns to its normal state and shows a new value, without a reload. */
   async recovers() {
     const value = `smtp${Date.now()}`;
-    await this.cluster.ctl(['kv', 'put', 'mail/relay', value]);
+    await eventually(() => this.cluster.ctl(['kv', 'put', 'mail/relay', value]));
     await this.inEach(async (tab) => {
       await tab.heading(tab.healthy);
       await tab.page.locator('#outage p').waitFor({ state: 'detached' });
@@ -110,7 +110,7 @@ export class Table {
   }
 
   async restart() {
-    await this.cluster.env('start');
+    await this.cluster.restart();
     await this.recovers();
   }
 

@@ -64,6 +64,7 @@ export async function keyboard(cluster, browser) {
   await press('Remove');
   await visit.heading('edge is not registered');
   await press('Menu', 'Runbooks');
+  await visit.page.waitForURL('**/runbooks/');
   await visit.page.goto(`${cluster.nodes[0].http}/ui/runbooks/quorum-loss.md`);
   await inspect(visit, 'runbook-tables');
   await visit.close();

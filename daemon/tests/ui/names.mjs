@@ -13,7 +13,7 @@ export async function names(cluster, browser) {
   await cluster.ask('PUT', 'kv/odd/dir/child', 1);
   const context = await newContext(browser);
   const address = `${cluster.nodes[0].http}/ui/#/keys/`;
-  const visit = await Visit.open(context, address, { mayWrite: true, mayFail: true });
+  const visit = await Visit.open(context, address, { mayWrite: true });
   for (const [path, links, name] of KEYS) {
     await cluster.ask('PUT', `${path}?literal`, 1);
     await visit.page.goto(address);

@@ -47,6 +47,8 @@ export async function proxy(cluster, browser) {
   const [node] = cluster.nodes;
   const server = forwarder(node.http);
   await new Promise((done) => server.listen(0, '127.0.0.1', done));
+  // A failed journey must not keep the process alive.
+  server.unref();
   const context = await newContext(browser, { ignoreHTTPSErrors: true });
   const address = `http://localhost:${server.address().port}${PATH}/`;
   await write(cluster, context, address, 'app/by-proxy');
@@ -59,7 +61,7 @@ export async function proxy(cluster, browser) {
   const restartWith = async (text) => {
     writeFileSync(node.config, text);
     await cluster.env('stop', 'n1');
-    await cluster.env('start');
+    await cluster.restart();
   };
   await restartWith(`${config}[https]\nlisten = ["127.0.0.1:${HTTPS_PORT}"]\n`);
   await write(cluster, context, `https://localhost:${HTTPS_PORT}/`, 'by-https');

@@ -46,6 +46,14 @@ export class Cluster {
     return this;
   }
 
+  /** Starts the hosts that are down. A plain `start` would wait until an agent votes, too. */
+  async restart() {
+    await this.env('--unformed', 'start');
+    for (const { http } of await this.processes()) {
+      await eventually(async () => assert.equal((await fetch(`${http}/health/ready`)).status, 200));
+    }
+  }
+
   /** Starts another cluster, which has one server. It ends with this one at the latest. */
   async startDatacenter(name) {
     const other = Object.assign(new Cluster(this.bin), { dir: join(scratch, name), portBase: this.portBase + 20 });
@@ -209,7 +217,8 @@ export class Visit {
       const isAnswer = message.text().startsWith('Failed to load resource');
       // The page polls, so any request may meet an election, or a change of access control. It then asks again.
       const isPassing = /status of 5\d\d/.test(message.text()) || message.location().url.includes('/acl/');
-      if (!(isAnswer && (visit.mayFail || isPassing))) visit.faults.push(message.text());
+      const isAbsentKey = message.text().includes('status of 404') && message.location().url.includes('/v1/kv');
+      if (!(isAnswer && (visit.mayFail || isPassing || isAbsentKey))) visit.faults.push(message.text());
     });
     visit.page.on('pageerror', (error) => visit.faults.push(String(error)));
     visit.page.on('request', (request) => {

@@ -3,6 +3,7 @@ import { after, before, test } from 'node:test';
 import { comparison } from './comparison.mjs';
 import { EVENTS, Table } from './failures.mjs';
 import { keyboard } from './keyboard.mjs';
+import { lists } from './lists.mjs';
 import { proxy } from './proxy.mjs';
 import { ARGUMENTS, Cluster, launch, withFaults } from './support.mjs';
 
@@ -27,6 +28,9 @@ test('the page works behind a proxy with a path, and over HTTPS', TIME_LIMIT, ()
 );
 test('the daily jobs need only a keyboard and 360 pixels', TIME_LIMIT, () =>
   withFaults(() => keyboard(cluster, browser)),
+);
+test('lists count, group and filter as their headings say', TIME_LIMIT, () =>
+  withFaults(() => lists(cluster, browser)),
 );
 
 test('no view stays green after a failure, and each recovers without a reload', async (t) => {
