@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 112] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 114] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
