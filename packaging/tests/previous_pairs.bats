@@ -94,8 +94,13 @@ move() {
 }
 
 move_all_and_back() {
-  move worker worker 2 && move worker worker 3 && move keyed keyed 2 && move keyed keyed 3 && move sysv proxy 3 && move sysv proxy 2 &&
-    settle
+  local n
+  for n in 2 3; do
+    move worker worker $n
+    move keyed keyed $n
+    move sysv proxy $((5 - n))
+  done
+  settle
 }
 
 @test "the package refuses the upgrade while a unit uses konsul-lock@, and changes nothing" {

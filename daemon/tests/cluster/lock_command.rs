@@ -5,7 +5,6 @@ use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use konsul_api::session::SessionStatus;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
-use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Output, Stdio};
 
 /// Returns a `konsulctl lock` command with these arguments and a shell script to run.
@@ -75,27 +74,62 @@ fn a_command_runs_only_while_it_holds_the_lock() {
     let (code, _, why) = code_and_output(&first.wait_with_output().unwrap());
     assert_eq!(code, Some(7), "{why}");
     assert!(why.contains("the lock on jobs/a was lost, and the command was stopped"), "{why}");
-    // The second command gets the lock after the lock delay.
     assert_eq!(code_and_output(&waiting.wait_with_output().unwrap()).1, "5");
 }
 
+/// Starts a script under `lock`, without a terminal. Returns the lines that it prints.
+fn start_script(node: &Node, words: &str, script: &str) -> (Child, impl Iterator<Item = String> + use<>) {
+    let mut command = Command::new("setsid");
+    command.arg(ctl::konsulctl()).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+    command.arg("lock").args(words.split(' ')).args(["--", "sh", "-c", script]);
+    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
+    (process, lines)
+}
+
+fn exists(process: &str) -> bool {
+    std::path::Path::new("/proc").join(process).exists()
+}
+
 #[test]
-fn a_waiting_client_lets_the_holder_of_a_deleted_key_stop() {
+fn a_deleted_key_is_blocked_until_its_command_has_ended() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let first = hold(node, "worker/lock");
-    holder(node, "worker/lock");
-    // In a unit, the command says when it has seen the holder.
-    let socket = cluster.dir.join("notify");
-    let _systemd = UnixDatagram::bind(&socket).unwrap();
-    let mut waiting = lock(node, "worker/lock", "true").env("NOTIFY_SOCKET", &socket).spawn().unwrap();
-    let mut notes = BufReader::new(waiting.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(notes.any(|note| note.contains("worker/lock")));
-
+    // With this TTL, only the release can lift the block in time.
+    let script = "trap 'echo stopping; exec cat' TERM; (echo started; exec sleep 600)";
+    let (mut first, mut lines) = start_script(node, "worker/lock --ttl 1h", script);
+    assert_eq!(lines.next().unwrap(), "started");
+    let input = first.stdin.take();
+    // The frozen holder cannot release the key.
+    kill_process(Pid::from_child(&first), Signal::STOP).unwrap();
     konsulctl::run_ok(node, "kv delete worker/ --recurse");
-    assert!(notes.any(|note| note.contains("its holder gets 24s to stop")));
-    assert!(!first.wait_with_output().unwrap().status.success());
-    assert!(waiting.wait().unwrap().success());
+    let refused = code_and_output(&lock(node, "worker/lock --try 0s", "echo ran").output().unwrap());
+    kill_process(Pid::from_child(&first), Signal::CONT).unwrap();
+    assert!(refused.0 == Some(3) && refused.2.contains("former holder"), "{refused:?}");
+
+    assert_eq!(lines.next().unwrap(), "stopping");
+    drop(input);
+    assert_eq!(first.wait().unwrap().code(), Some(7));
+    assert!(lock(node, "worker/lock --try 60s", "true").status().unwrap().success());
+}
+
+#[test]
+fn all_processes_of_a_command_end_when_its_holder_is_killed() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let script = r#"sleep 600 & echo $$ $!; setsid sh -c 'trap "" TERM; echo $$; exec sleep 600'; exit"#;
+    let (mut first, lines) = start_script(node, "jobs/a --ttl 1h", script);
+    let processes = lines.take(2).collect::<Vec<_>>().join(" ");
+    let id = holder(node, "jobs/a");
+    first.kill().unwrap();
+    first.wait().unwrap();
+    wait_until("its processes end", || ensure(!processes.split(' ').any(exists), &processes));
+
+    // Only an operator knows that now.
+    konsulctl::run_ok(node, &format!("sessions end {id}"));
+    assert_eq!(lock(node, "jobs/a --try 0s", "true").output().unwrap().status.code(), Some(3));
+    assert_eq!(konsulctl::run_ok(node, &format!("sessions unblock {id}")), "unblocked: jobs/a");
+    assert!(lock(node, "jobs/a --try 0s", "true").status().unwrap().success());
 }
 
 #[test]
@@ -115,55 +149,9 @@ fn a_lock_can_have_several_holders() {
     assert_eq!(sessions(node), []);
 }
 
-#[test]
-fn in_a_unit_a_standby_serves_the_watchdog_and_a_reload_reaches_only_the_command() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    let mut active = hold(node, "worker");
-    holder(node, "worker");
-    let socket = cluster.dir.join("notify");
-    let systemd = UnixDatagram::bind(&socket).unwrap();
-    systemd.set_nonblocking(true).unwrap();
-    let wait_message = |part: &str| {
-        wait_until(part, || {
-            let mut buffer = [0; 1024];
-            loop {
-                let length = systemd.recv(&mut buffer).map_err(|error| error.to_string())?;
-                if String::from_utf8_lossy(&buffer[..length]).contains(part) {
-                    return Ok(());
-                }
-            }
-        });
-    };
-    // At a reload, the command prints which signal has ended its child.
-    let script = "trap 'kill $!; wait $!; kill -l $?; exit' HUP; sleep 600 & echo ${WATCHDOG_PID:-unset}; wait";
-    let mut command = Command::new("sh");
-    command.args(["-c", r#"SYSTEMD_EXEC_PID=$$ WATCHDOG_PID=$$ exec "$0" "$@""#]).arg(ctl::konsulctl());
-    command.args(["lock", "worker", "--standby", "--", "sh", "-c", script]);
-    command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
-    command.env("NOTIFY_SOCKET", &socket).env("WATCHDOG_USEC", "600000");
-    let mut standby = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    wait_message("READY=1");
-    kill_process(Pid::from_child(&standby), Signal::HUP).unwrap();
-    (0..3).for_each(|_| wait_message("WATCHDOG=1"));
-
-    kill_process(Pid::from_child(&active), Signal::TERM).unwrap();
-    active.wait().unwrap();
-    wait_message("STATUS=holds the lock");
-    let mut lines = BufReader::new(standby.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert_eq!(lines.next().unwrap(), "unset", "the command may serve the watchdog");
-    kill_process(Pid::from_child(&standby), Signal::HUP).unwrap();
-    assert_eq!(lines.next().unwrap(), "TERM");
-    standby.wait().unwrap();
-}
-
-/// Runs a script under `lock` as the main process of a unit, and stops that when the script has printed "started". Returns its further lines.
+/// Runs a script under `lock`, and stops that when the script has printed "started". Returns its further lines.
 fn start_and_stop_unit(node: &Node, script: &str) -> (Child, impl Iterator<Item = String> + use<>) {
-    let mut command = Command::new("setsid");
-    command.args(["sh", "-c", r#"SYSTEMD_EXEC_PID=$$ exec "$0" "$@""#]).arg(ctl::konsulctl());
-    command.args(["lock", "worker", "--", "sh", "-c", script]).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
-    let mut unit = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(unit.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let (unit, mut lines) = start_script(node, "worker", script);
     assert_eq!(lines.next().unwrap(), "started");
     kill_process(Pid::from_child(&unit), Signal::TERM).unwrap();
     (unit, lines)
@@ -200,13 +188,10 @@ fn a_stopping_unit_releases_its_lock_although_a_helper_of_its_application_ignore
 fn a_lost_lock_kills_a_process_that_has_left_the_group_and_ignores_sigterm() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let mut command = Command::new("setsid");
-    command.arg(ctl::konsulctl()).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
-    let script = r#"setsid sh -c 'trap "" TERM; echo $$; exec sleep 600'; exit"#;
-    command.args(["lock", "jobs/a", "--", "sh", "-c", script]);
-    let mut job = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let process = BufReader::new(job.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let (mut job, mut lines) =
+        start_script(node, "jobs/a", r#"setsid sh -c 'trap "" TERM; echo $$; exec sleep 600'; exit"#);
+    let process = lines.next().unwrap();
     konsulctl::run_ok(node, &format!("sessions end {}", holder(node, "jobs/a")));
     assert_eq!(job.wait().unwrap().code(), Some(7));
-    assert!(!std::path::Path::new("/proc").join(process).exists());
+    assert!(!exists(&process));
 }
