@@ -1,4 +1,7 @@
 //! Requests the end of the move, and collects the responses of the hosts.
+//!
+//! The decision is a conditional write, so it cannot race with `back`. The servers then delete the migration's tokens,
+//! and each host copies the files that it still needs to `/etc/konsul/from-consul`.
 
 use super::record::{
     self, ConsulDependents, FinishPhase, HostReport, MigrationState, PROTOCOL_VERSION, StepProgress,

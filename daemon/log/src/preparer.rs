@@ -1,4 +1,8 @@
 //! Makes segments ahead of time, and puts purged ones away.
+//!
+//! One segment is kept ready, and up to four after the writer has used them up. If none is ready, the writer makes one
+//! itself, and writes its blocks 1 MiB at a time ahead of the batches. btrfs, ZFS and bcachefs write each block to a
+//! new place, so nothing is written ahead there, and a flush takes longer.
 
 use crate::disk::{Disk, DiskFile};
 use crate::log::SharedLog;

@@ -1,4 +1,10 @@
 //! Opens a log: finds its end, and distinguishes a torn write from damage. Never needs free space.
+//!
+//! A batch is written only after the flush of the previous one. So an invalid batch at the end was interrupted and
+//! never acknowledged, while one that a valid batch follows is damage. A missing segment is damage too, also the newest
+//! one if its successor was already prepared. Batch numbers rise with each flush, so an old batch in a reused segment
+//! is never valid. After a failed flush, the log is read from the disk, because the page cache may have data that the
+//! disk never received.
 
 use crate::Options;
 use crate::disk::{Disk, DiskFile};

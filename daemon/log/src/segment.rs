@@ -1,4 +1,13 @@
 //! Segment files by name and number, and those that are not in use yet.
+//!
+//! | name | content |
+//! |---|---|
+//! | `NUMBER.wal`, with 20 digits | a segment: half of `storage.log_prealloc` |
+//! | `*.old` | a purged segment that will be used again; at most 8 are kept |
+//! | `*.tmp` | a file that is being prepared; the next start removes it |
+//!
+//! The first record of each segment has the whole state of the log (the vote, the identity), so that older segments can
+//! be deleted.
 
 use crate::disk::{Disk, DiskFile};
 use crate::mutant::{self, Mutant};

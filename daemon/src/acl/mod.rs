@@ -5,6 +5,16 @@
 //! token, whose issuer a [`JwtLoginMethod`] names, for a token of the cluster.
 //!
 //! Knows nothing about: the API, DNS, Raft.
+//!
+//! A change contains the index of the newest permissions that its node knows, and its basis: the rows that the check
+//! has read. After a later revocation, the state machine computes the basis again, and refuses the change if it
+//! differs. So a node that is behind permits nothing that was revoked, and the revocations of other clients cost
+//! nothing.
+//!
+//! With `local_lookup`, DNS and clients on loopback may read all hosts and services that their token does not deny.
+//! That permission is added to the request, so it applies neither to writes nor across links. A query checks
+//! permissions, and removes the output and the definition of checks, before any filter sees a row. The index of a list
+//! reveals nothing that the client may not read.
 
 mod guard;
 mod issuers;

@@ -1,4 +1,11 @@
 //! Decides which rows a client's registration on this host writes, and refuses one that would take the row of another owner.
+//!
+//! A registration gets here through `http::pipeline::postpone`, which stores it if no leader is expected, and
+//! `http::routes::agent::change`, which authorizes it. Its rows are written as one `CatalogWrite`, by `node::catalog`
+//! on a server and by `node::remote_catalog` on an agent. The row of a check has everything that is needed to run it.
+//!
+//! A service has one type for each boundary, so a new field has to be added to `ServiceDefinition`, to `ServiceBody` of
+//! the catalog's routes, to `konsul_state::Service`, and to both services of `konsul_api`.
 
 use super::ChecksError;
 use super::definition::{CheckDefinition, Job, ServiceDefinition};

@@ -5,6 +5,9 @@
 //! nothing.
 //!
 //! Knows nothing about: HTTP, access control.
+//!
+//! Before it signs, a node passes the same consistency check as a read, so a node that is cut off stops signing at
+//! once. `ring` signs, and `rsa` only generates keys, because it is not safe against timing attacks.
 
 mod archived;
 mod changes;

@@ -2,6 +2,11 @@
 //!
 //! The heartbeat is a request on the connection that clients use. So it proves what matters to them, measures their round-trip time, and
 //! keeps the connection open for their next request.
+//!
+//! It is sent every 2 s, with a time limit of 8 s. The response has the name of the datacenter (another one takes the
+//! link down), whether it has a leader, the addresses of its members and its CA pin (so the link survives replaced
+//! servers and rotations), and the index of the link's row (a change invalidates cached responses). Without a leader,
+//! only stale reads and DNS queries are sent.
 
 use crate::clock::Clock;
 use crate::cluster::identity::{ClusterCa, SecretSealer};

@@ -1,4 +1,8 @@
 //! The datacenters that a prepared query asks if it finds no local instance, and which response counts. The API and DNS share these rules.
+//!
+//! All candidates are asked at once, so several silent ones take no longer than one. The first in the query's order
+//! that has instances wins. Drained instances rank behind all others. These responses are never cached, and a blocking
+//! execution notices only local changes.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;

@@ -4,6 +4,19 @@
 //! of a client to the other cluster, `failover` chooses datacenters for prepared queries,
 //! `setup` creates links, and `report` collects what all servers observe. `cluster::enrol` admits the
 //! links of other clusters. Knows nothing about: routes, DNS.
+//!
+//! A request of `dc1` for `dc2` takes these steps:
+//!
+//! 1. `http::pipeline::outgoing_link` takes it if its route is marked `crosses_links`. Unless it is a stale read, `dc1`
+//!    needs a leader to check the token.
+//! 2. `delegation` replaces the token by the rules that the request can need.
+//! 3. In `dc2`, `http::pipeline::incoming_link` checks the route and the quota, and runs the handler with the
+//!    intersection of those rules and the link's policy.
+//! 4. `dc1` checks the token again when a read returns, and repeats the read if the permissions have changed.
+//!
+//! `X-Consul-Index` stays that of `dc2`, but agents validate their caches by the index of `dc1`, whose revocations they
+//! follow. During an outage, an agent replaces the link's error only with a response that `dc2` gave under the newest
+//! known policy.
 
 mod connection;
 mod delegation;

@@ -1,4 +1,8 @@
 //! Keeps the address of a member current, if the configuration names none. The host may get its address after the start, or another one.
+//!
+//! The member publishes the address that it had at its start whenever the host has it, else its current one while the
+//! host has that, else the one from which it reaches another member. Bridges for containers do not count. The
+//! membership gets a new address only after another member has reached the node there, unless it is the only voter.
 
 use crate::cluster::local_address;
 use crate::durable;

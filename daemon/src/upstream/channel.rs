@@ -1,4 +1,11 @@
 //! The connection that all requests of this host share, except its heartbeats: HTTP/2 over TLS.
+//!
+//! Each stream has a small window and the connection a very large one, so a slow reader stops only its own response.
+//! Heartbeats use another connection and prove nothing about this one, so it has pings: after 2.5 s of silence, with
+//! 3.5 s for the response. The agent leaves a server whose channel falls silent, and ranks it last for ten minutes.
+//!
+//! On the other connection, the agent sends an empty line every 2.5 s while the request for its rows is open. HTTP/1.1
+//! allows that between requests, and the server confirms it with status 102.
 
 use super::connection::SendFailure;
 use super::dialer::Dialer;

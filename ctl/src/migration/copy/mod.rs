@@ -1,4 +1,9 @@
 //! Copies the data of one cluster to the other, on the server that coordinates an attempt.
+//!
+//! Access control is copied each minute from `prepare` on, so that a token that is deleted in Consul also ends in
+//! Konsul. An object is copied with everything that it links to, or not at all, because a missing rule may be one that
+//! denies. Objects keep their ids. A templated policy becomes a plain one, and a binding rule for a policy is stored as
+//! one for the role `policy:NAME`.
 
 pub(super) mod dns_tokens;
 mod keys;

@@ -1,4 +1,13 @@
 //! Copies the cluster of Konsul back to Consul, which runs on its side ports.
+//!
+//! - Consul gets its own snapshot back with a higher index, so that blocking queries with an index of Konsul keep
+//!   working.
+//! - Consul cannot create a session with a given id. So a placeholder holds the locks of a session that it lacks, until
+//!   their holder must have noticed the loss.
+//! - With `auto_encrypt`, the new leader deregisters a client before that has its certificate. The client's locks are
+//!   reported as losses.
+//! - Consul has served no client since the switch, so its objects of access control are the originals. The translations
+//!   are reversed, and only what differs is written.
 
 use super::{
     keys, management_token,

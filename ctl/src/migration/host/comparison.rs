@@ -1,4 +1,8 @@
 //! Runs the comparison on this host, and lets it pass Konsul's standby meanwhile.
+//!
+//! On its side ports, Konsul refuses clients until it has replaced Consul. The comparison passes with random secrets,
+//! in the header `X-Konsul-Comparison` and in the EDNS option 65001. They grant no permission. Tokens go only to ports
+//! that Consul's or Konsul's process owns.
 
 use super::{
     installation::ConsulInstallation,

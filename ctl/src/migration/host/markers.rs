@@ -1,4 +1,8 @@
 //! The files and drop-ins that record the state of the move on this host.
+//!
+//! Each change of a host can be repeated. A sequence of changes writes a marker in `/var/lib/konsul-migrate` first and
+//! removes it last, so the service completes it after a crash. Records and files only gain optional fields, so that a
+//! host can go back to the previous release. Drop-ins in `/run` end with a reboot.
 
 use super::{
     installation::ConsulInstallation,

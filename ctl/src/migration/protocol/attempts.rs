@@ -1,4 +1,27 @@
 //! The order of the steps of `switch` and of `back`.
+//!
+//! Consul's leader coordinates a switch, because only that server is sure to have every acknowledged write.
+//!
+//! | step | hosts | coordinator |
+//! |---|---|---|
+//! | `copying` | check that `prepare` would give the same result | copies everything once |
+//! | `comparing` | send the same requests to both systems | stops at losses that were not accepted |
+//! | `ending_servers` | followers report their term, and are killed | checks that all had the leader's term |
+//! | `ending_clients` | clients are killed, and copy their last registrations | copies again, and checks that the index stays |
+//! | `ending_leader` | the leader is killed | decides |
+//!
+//! - Consul gets SIGKILL, because after any other signal it may leave its cluster, which deregisters its services and
+//!   releases their locks.
+//! - Followers end before clients, because a leader with a majority would notice the end of a client, and release its
+//!   locks.
+//! - A follower with another term may have followed another leader, whose writes the coordinator lacks.
+//! - A host blocks Consul durably before it kills it, so a reboot cannot give Consul its majority back.
+//! - A single server has no majority to lose, so it and its clients restart on the side ports instead, the clients
+//!   first.
+//!
+//! On the way back, Konsul keeps its majority, because it holds the record. So the relays stop the writes:
+//! `starting_consul` starts Consul on its side ports and copies what differs, and `holding` cuts all connections,
+//! copies again, and decides.
 
 use super::coordinator::Coordinator;
 use crate::migration::{

@@ -1,4 +1,11 @@
-//! The protocol of the move, without any I/O of its own. daemon/docs/internals/migration.md explains it.
+//! The protocol of the migration, without any I/O of its own. daemon/docs/internals/migration.md has its promises.
+//!
+//! The `reconciler` brings each host into the state that the current step demands. One server coordinates: it copies
+//! the data, and writes the next step when all hosts have reported. The `supervisor` of each server ends an attempt
+//! whose coordinator has been silent for 15 s. Only the steps `prepared` and `switched` last.
+//!
+//! A new effect needs a variant in `effect_traits`, an implementation in `host`, and a meaning in the model of
+//! `simulation`. The model knows nothing of Consul's own behaviour, of the copied data, or of `finish`.
 
 mod attempts;
 mod coordinator;

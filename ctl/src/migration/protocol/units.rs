@@ -1,4 +1,9 @@
 //! The sequences of effects that start and end Consul and Konsul on one host. Markers let an interrupted sequence be completed.
+//!
+//! A restarted server of Consul responds while it replays its log, so each takes a snapshot just before its last
+//! restart. A single server deregisters the members that do not run at its restart, so it waits up to 60 s for its
+//! clients. `server_metadata.json` is removed, because all servers have paused together, and `server_rejoin_age_max`
+//! guards against a single outdated one.
 
 use crate::migration::effect_traits::{
     Effect::{self, Clear, Relay, Set, Systemd},

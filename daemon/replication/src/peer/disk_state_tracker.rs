@@ -11,7 +11,7 @@
 //! A greeting also says where the log of the sender begins. A follower whose log ends before knows from the first contact with its
 //! leader on that it needs a snapshot.
 //!
-//! All of this is kept in memory. `daemon/docs/internals/integrity.md` lists the cases that this does not cover.
+//! All of this is kept in memory. `daemon/docs/internals/storage.md` lists the cases that this does not cover.
 
 use super::disk_state::DiskState;
 use super::greeting::Greeting;

@@ -3,6 +3,9 @@
 //! The disk of the node may have been restored to an older state, and may lack entries that the node has acknowledged. Only other members can
 //! know that, so the node consults them first. The rule only withholds votes, and has time limits, because a silent member must not prevent
 //! an election. It is final: a restored disk is outside of Raft's fault model, and the production guide states the limit.
+//!
+//! The node waits up to 1.5 s for the members. If a voter has a newer log, the node supports only that log, until it
+//! hears a leader or ten leases have passed.
 
 use crate::raft_types::{KonsulTypes, LogId, Membership};
 use futures_util::FutureExt as _;

@@ -1,4 +1,7 @@
 //! What a start can check the state against.
+//!
+//! The check does not read LMDB's list of free pages, so damage there shows only after a write has reused a page by
+//! mistake. A state from a release without this checksum is accepted as it is.
 
 use crate::metrics::StorageMetrics;
 use konsul_api::number::to_u64;

@@ -1,6 +1,11 @@
 //! Implements openraft's state machine: it applies committed entries, answers their callers, and builds and installs snapshots.
 //!
 //! A single thread applies entries, see [`apply`].
+//!
+//! If a write has changed only keys, its response is sent before the transaction is committed, and later reads of this
+//! node wait for the commit; stale ones for at most 100 ms. While many clients write keys, the transaction also takes
+//! the next entries, for at most 20 ms and only until a read waits. The state is written with system calls, because the
+//! kernel ends a process that changes a mapped page without space on the disk.
 
 mod apply;
 mod install;

@@ -3,6 +3,10 @@
 //! That certificate proves a name, and neither a role nor that the host was admitted. So the host also presents a binding certificate: one
 //! that the key of its membership has signed, whose common name is the fingerprint of the operator's certificate. TLS proves that the host
 //! holds the key of the latter, so a copy of the binding certificate is of no use to another host.
+//!
+//! No list of names is needed, so a node that was off accepts a leader that has joined meanwhile. The operator's
+//! certificate and the cluster's are renewed independently, because a host signs a new binding certificate itself. A
+//! node without static peers accepts no member without the proof of the cluster's CA.
 
 use super::certificate::{CertInfo, NODE_URI_PREFIX, fingerprint};
 use konsul_api::text::hex;

@@ -1,4 +1,11 @@
 //! Joining with a token or a certificate: requests, answers and their checks.  Knows nothing about: how nodes find each other.
+//!
+//! An address that discovery has found proves nothing about the node that answers there. Each use of a token is counted
+//! in the log, so a change of leader cannot double it, and a repeated request with the same key gets the same node id.
+//!
+//! The peer port allows 32 unfinished handshakes for each address, 5 s each, 16 joining nodes at a time, and
+//! `cluster.join_rate` attempts in a minute. Agents have 512 slots of their own, 128 for each address, and stay off the
+//! threads of consensus.
 
 mod agent_names;
 mod client;

@@ -1,5 +1,9 @@
 //! Rotates the CA. First all members trust the new one, then all use it, and then the old one is removed. Each step waits for every
 //! member, and reports the members that it waits for.
+//!
+//! Each CA cross-signs its successor, and members present the chain of the last five, also to each other, because
+//! `tls.ca_file` may hold a copy of an earlier CA. A node with a certificate of an earlier CA completes TLS only to
+//! learn why it is refused.
 
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 use super::message::{CaRequest, CaResponse, RotationBlocker, TrustState};

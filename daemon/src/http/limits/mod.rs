@@ -1,4 +1,7 @@
 //! Limits for clients, which can change while the node runs, and the memory budget that all requests share.
+//!
+//! A request whose head exceeds 8 KiB counts as 128 KiB, and its connection is closed after the response, because the
+//! HTTP library never shrinks its buffer.
 
 mod link_quota;
 mod memory;

@@ -11,6 +11,10 @@
 //!   could no longer distinguish a failed node from a partition.
 //! - A silent voter loses its vote, but not its identity. When it returns it is a learner, and becomes a voter again as soon as it
 //!   is stable. It is removed only if it stays away for days, or for an hour after a new server has replaced it.
+//!
+//! A learner becomes a voter as soon as it has caught up if it replaces a silent node of the same name, if voters are
+//! missing, or if one is silent or stops. Otherwise it has to be stable first. Time in which the leader had no majority
+//! counts neither as silence nor as stability.
 
 use crate::raft::AutopilotConfig;
 use konsul_api::number::majority;

@@ -1,4 +1,8 @@
 //! What one side remembers of each request, within one budget.
+//!
+//! A chunk is stored once, however many responses share it. A sender keeps former responses until their own chunks take
+//! twice the size of the list. A read is forgotten when the budget is full and it was needed least recently, or after
+//! 15 minutes without a use.
 
 use super::chunks::{ChunkPool, Digest};
 use crate::metrics::Gauge;

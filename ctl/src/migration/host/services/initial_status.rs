@@ -1,5 +1,8 @@
 //! Adds two files to Consul's configuration for one start, so that its checks keep their status. `consul::initial_status_config` derives
 //! their content.
+//!
+//! Consul's own failure detection stays active. If a host needs more than about 5 s for the restart, its services leave
+//! DNS until it is back.
 
 use super::{registrations::konsul_definitions, saved_checks};
 use crate::{

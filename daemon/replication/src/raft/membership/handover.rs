@@ -1,6 +1,12 @@
 //! Decides when a leader hands over: it cannot serve, and another voter can do better.
 //!
 //! A needless hand-over interrupts every client. So each rule relies on what the other voters report, and never on their silence.
+//!
+//! A leader hands over if it is a learner, if its disk is full, if it is stalled while a majority is clearly faster, or
+//! if a majority of the voters cannot send requests to it. In the last case the voters first probe each other, so that
+//! the leader stays if they all have the same firewall or MTU. A hand-over discards the entries that no other voter
+//! has, so a fault that concerns only large writes seems to end with it. A server that has handed over twice within ten
+//! minutes therefore stays a problem.
 
 use super::super::handlers;
 use super::super::messages::{MemberReport, PeerRefusal, Request};

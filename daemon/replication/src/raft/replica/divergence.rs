@@ -3,6 +3,9 @@
 //! Raft rules that out, so openraft does not compare committed entries. It happens if a majority of the disks was restored to an older state,
 //! and has elected a leader before the newest disk returned. The side with a majority continues: this node refuses such a leader, and
 //! counts as a restored disk as soon as that leader commits without it.
+//!
+//! If the same server wins the same term at the same index before and after the restore, the entries look alike, and
+//! only the next comparison of the states finds the difference.
 
 use super::Replica;
 use crate::raft_types::{LeaderId, LogId};

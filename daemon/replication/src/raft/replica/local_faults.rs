@@ -1,4 +1,8 @@
 //! The faults that a server or agent observes on its own host. They are part of its readiness, and of its report to the cluster.
+//!
+//! A server adds them to its report. An agent writes them to the check `_local_faults` of its host. A server that is
+//! not ready because of one does not count for the failure tolerance, is the last choice at a hand-over, and counts as
+//! outpaced unless it leads and no other server works. `runbooks/local-fault.md` lists the faults.
 
 use super::super::messages::{LocalFault, LocalFaultsBySubject};
 use konsul_api::sync::lock;

@@ -4,6 +4,10 @@
 //! A server is *stalled* if that wait exceeds its limit. Then it is a problem, and does not count towards the failure tolerance. It is
 //! *outpaced* if other servers are clearly faster, too. Only then do its agents and its leadership move, because during a large restore or on
 //! slow storage all servers wait alike. A server that a local fault prevents from serving counts as outpaced, too.
+//!
+//! The limit is 2.5 s, plus twice the time of the last disk write (at most 5 s), plus on a leader the time that its
+//! pending writes take at 1 Mbit/s (at most 2.5 s). Another server is clearly faster if it has waited at most a quarter
+//! as long, or 30 s less.
 
 use super::super::messages::Progress;
 use super::disk::STALL_THRESHOLD;

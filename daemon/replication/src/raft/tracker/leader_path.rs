@@ -1,5 +1,9 @@
 //! Probes the connection on which a follower forwards the requests of its clients. Entries and heartbeats arrive on other connections, which
 //! the leader opens, so they prove nothing about it.
+//!
+//! The follower asks twice a second, and allows 2.5 s for the response, as for a forwarded read. After 5 s of failures
+//! it is not ready, and counts as outpaced. After a failure it pads its probes to 10 KiB, so that a wrong MTU stays a
+//! fault until it is corrected.
 
 use super::super::forward::FORWARD_TIMEOUT;
 use super::super::messages::{LocalFault, Request};

@@ -7,6 +7,16 @@
 //!   so neither time nor a restart ends it.
 //!
 //! The other rules in [`Election::decide`] only make sure that some candidate wins.
+//!
+//! - Two nodes are partners if each has reached the other at its advertised address. A node with enough partners
+//!   becomes a candidate unless one of them is, and withdraws for a candidate with a lower key.
+//! - If more nodes answer than the token is for, the founder needs a majority of those.
+//! - The cluster, and each node that has heard of it, remembers for good that the token was used. Such a node neither
+//!   forms a cluster nor votes.
+//!
+//! No node creates a CA or a log before the election has ended, and none serves clients before a majority of the
+//! token's nodes votes in the cluster. One token elects at most one founder, as long as no node loses its disk. If more
+//! nodes hold the token than it is for, they have to be fewer than twice as many, or reach each other.
 
 #[cfg(test)]
 mod simulation;
