@@ -58,6 +58,20 @@ has_members() { [[ $(on 1 konsulctl cluster status --json | jq '.members | lengt
   wait_until "host 3 finds all instances" 30 finds 3 "1 2 3"
 }
 
+# Checks that host $1 listens only on loopback addresses.
+has_no_open_port() {
+  local sockets
+  sockets=$(on "$1" ss --no-header --listening --numeric --tcp --udp --processes) || return
+  ! grep --extended-regexp '"(konsuld|systemd)"' <<<"$sockets" | grep --invert-match --extended-regexp ' (127\.[0-9.]+|\[::1\]):[0-9]+ '
+}
+
+@test "an agent has no port that other hosts can reach, however it has joined" {
+  wait_until "host 2 has closed its ports" 30 has_no_open_port 2
+  wait_until "host 3 has closed its ports" 30 has_no_open_port 3
+  run has_no_open_port 1
+  [[ $status -ne 0 && $output == *:8300* ]]
+}
+
 @test "an idle agent stores less than 1 MiB, and needs little memory" {
   local n stored_kib memory_kib bound_mib=10
   # The programs of the tests are not optimized and have another allocator.

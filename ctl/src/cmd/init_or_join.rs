@@ -6,7 +6,6 @@ use crate::{
     cluster,
     context::Context,
     exit::{Exit, usage_error},
-    host::program,
 };
 use anyhow::bail;
 use konsul_api::{
@@ -87,22 +86,7 @@ pub(super) async fn join(token: &str, via: Vec<String>, context: &Context) -> an
     if is_new_agent && !cluster::wait_for_agent(&context.client).await {
         context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
     }
-    if is_new_agent {
-        close_peer_port(context);
-    }
     context.output.print_result(&entered, || describe_joined(&entered))
-}
-
-/// Stops the socket for other nodes, which systemd has opened before this host became an agent. Later boots leave it closed.
-fn close_peer_port(context: &Context) {
-    const UNIT: &str = "konsul-rpc.socket";
-    let is_local = context.client.servers() == [server::ServerAddress::Unix(server::ADMIN_SOCKET.into())];
-    let is_open = is_local && program::run("systemctl", &["is-active", "--quiet", UNIT]).is_ok();
-    if is_open && program::run("systemctl", &["--no-ask-password", "stop", UNIT]).is_err() {
-        context
-            .output
-            .warn(&format!("an agent needs no port for other nodes; close it with `sudo systemctl stop {UNIT}`"));
-    }
 }
 
 fn describe_joined(entered: &JoinedResponse) -> String {

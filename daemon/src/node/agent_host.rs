@@ -129,7 +129,9 @@ impl AdmittedAgent {
         // `konsulctl nodes` shows the version.
         config.agent.host_meta.push((VERSION_META_KEY.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
         let mut passed = listen::take_passed_sockets()?;
-        passed.close(listen::RPC_FD_NAME);
+        if passed.close(listen::RPC_FD_NAME) > 0 {
+            power_off::mark_as_agent();
+        }
         let started = Supervisor::start(["listening", "connected to a server"]);
         let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::StartSupervisor { source })?;
         let ports = BoundSockets::open(&config, passed)?;

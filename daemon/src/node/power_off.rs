@@ -1,7 +1,7 @@
 //! Distinguishes a stop from a restart, and lets an agent leave its cluster when its host is powered off (`cluster.leave_on_shutdown`).
 //!
 //! An upgrade stops the process with the same signal. So `ExecStop=` of the unit asks systemd for the reason, and leaves a mark in the
-//! runtime directory, which systemd deletes after each stop.
+//! runtime directory, which systemd deletes after each stop. `ExecStartPost=` reads a mark of this process there.
 
 use crate::config::Config;
 use crate::telemetry::chain;
@@ -29,6 +29,14 @@ pub(super) fn leave_marker_path(config: &Config) -> Option<PathBuf> {
 /// Returns whether systemd stops this process without starting another one. It may then close the sockets, too.
 pub(super) fn is_stop_without_restart() -> bool {
     marker_path("no-restart").is_some_and(|mark| mark.exists())
+}
+
+/// Has the unit stop the socket for other nodes, which systemd has opened if this host was no agent at its boot.
+#[expect(clippy::disallowed_methods, reason = "empty, and on tmpfs")]
+pub(super) fn mark_as_agent() {
+    if let Some(Err(error)) = marker_path("agent").map(|mark| std::fs::write(mark, "")) {
+        tracing::warn!(%error, "the port for other nodes may stay open; run `systemctl stop konsul-rpc.socket`");
+    }
 }
 
 fn marker_path(name: &str) -> Option<PathBuf> {
