@@ -1,6 +1,6 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
-use super::failures::{FORMER_SERVER_LABEL, JobResult, read_failures};
+use super::failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures, record_result};
 use super::host_backups::HostBackups;
 use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, record_backup_run, update_record};
 use super::server_copies;
@@ -134,6 +134,9 @@ pub async fn record_success(
         .await?;
     }
     if scope == ReportScope::ClusterDestination {
+        if before.server_copies.iter().all(|copy| copy.node != node.info.name) {
+            resolve_failures_on_local_disks(consensus, reported.kind, &before).await?;
+        }
         return Ok(Some(JobResult::SucceededForCluster { node_id: node.id }));
     }
     if reported.on_shelf
@@ -145,6 +148,22 @@ pub async fn record_success(
         return Ok(Some(JobResult::ResolvedOnNode { node_id: node.id }));
     }
     Ok(None)
+}
+
+/// Ends the failures that servers had on their own disks before they got a bucket, or mounted the share. They no longer run that job.
+async fn resolve_failures_on_local_disks(
+    consensus: &Consensus,
+    job: BackupOperation,
+    status: &BackupStatus,
+) -> Result<(), ReportError> {
+    let failures = read_failures(&consensus.state().view()?)?;
+    for (kind, BackupJobFailure { node_id, is_leader_job, .. }) in failures {
+        let is_second_site = status.servers.iter().any(|server| server.id == node_id && server.settings.own_copy);
+        if kind == job && !is_leader_job && !is_second_site {
+            record_result(consensus, kind, &JobResult::ResolvedOnNode { node_id }).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Records the reported period for this server, if it is about the backups that only this server has. Returns whether it is.
