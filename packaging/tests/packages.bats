@@ -43,6 +43,8 @@ has_metric() { [[ -n $(metric "$1" "$2") ]]; }
 
 archives_of() { on "$1" find /var/lib/konsul-backup -name '*.kbs'; }
 
+has_archive_in() { on "$1" find "$2" -name '*.kbs' -user konsul | grep .; }
+
 has_no_failure() { [[ $(on "$1" konsulctl snapshot status --json | jq '.failures | length') == 0 ]]; }
 
 has_logged_error() { on "$1" journalctl --priority=err --unit="$2" --output=cat | grep "$3"; }
@@ -126,63 +128,50 @@ make_rpm() {
 }
 
 @test "a backup that fails is a failed unit, and is counted" {
-  local leader
+  local leader n
   leader=$(leader_host)
   [[ $(metric "$leader" failures_total | paste --serial --delimiters=' ') == "0 0" ]]
-  # This folder belongs to another user.
-  on "$leader" sh -c 'echo KONSUL_BACKUP_TO=/etc >>/etc/konsul/backup.conf'
+  for n in 1 2 3; do on "$n" install --directory --owner=konsul --group=konsul --mode=0700 /srv/backups; done
+  on 1 konsulctl settings set backup.to=/srv/backups backup.recipient=none
+  for n in 1 2 3; do wait_until "host $n saves there" 60 has_archive_in "$n" /srv/backups; done
+  on "$leader" install -D /dev/stdin /run/systemd/system/konsul-backup.service.d/test.conf <<<$'[Service]\nReadOnlyPaths=/srv/backups'
+  on "$leader" systemctl daemon-reload
   run on "$leader" systemctl start konsul-backup.service
   [[ $status -ne 0 ]]
-  wait_until "the journal has the failure" 10 has_logged_error "$leader" konsul-backup.service 'Error: make /etc'
-  on "$leader" konsulctl snapshot status | grep "the backup on n$leader, since .*: make /etc"
+  wait_until "the journal has the failure" 10 has_logged_error "$leader" konsul-backup.service 'Error: .*/srv/backups'
   on "$leader" konsulctl metrics | grep '^konsul_backup_failures_total{.*kind="base".*} 1$'
-  # The unit has a /var/tmp of its own, which ends with it.
-  on "$leader" sed --in-place 's:^KONSUL_BACKUP_TO=.*:KONSUL_BACKUP_TO=/var/tmp/backups:' /etc/konsul/backup.conf
-  run on "$leader" systemctl restart konsul-backup.service
-  on "$leader" konsulctl snapshot status | grep "/var/tmp/backups is deleted when this service ends"
-  on "$leader" systemctl reset-failed konsul-backup.service
-  # One line is enough to use another folder, and the restart takes effect without waiting for the next attempt.
-  on "$leader" sed --in-place 's:^KONSUL_BACKUP_TO=.*:KONSUL_BACKUP_TO=/srv/backups:' /etc/konsul/backup.conf
-  on "$leader" systemctl restart konsul-backup.service konsul-archive.service
-  [[ $(on "$leader" find /srv/backups -name '*.kbs' -user konsul | wc --lines) -ge 1 ]]
-  on "$leader" sed --in-place '/^KONSUL_BACKUP_TO=/d' /etc/konsul/backup.conf
+  # The backups of the other servers are on other disks, so they do not end this failure.
+  for n in 1 2 3; do [[ $n == "$leader" ]] || on "$n" systemctl start konsul-backup.service; done
+  on "$leader" konsulctl snapshot status | grep "the backup on n$leader, since .*/srv/backups"
+  on "$leader" rm /run/systemd/system/konsul-backup.service.d/test.conf
+  on "$leader" systemctl daemon-reload
+  on 1 konsulctl settings unset backup.to backup.recipient
   # Root copies the backups of another cluster there, for a restore.
   on "$leader" sh -c 'umask 077; mkdir --parents /var/lib/konsul-backup/other/e0/base'
-  on "$leader" systemctl restart konsul-backup.service konsul-archive.service
+  on "$leader" systemctl restart konsul-backup.service
   [[ -z $(on "$leader" find /var/lib/konsul-backup -user root) ]]
-  has_no_failure "$leader"
-  # With a wrong option, the command cannot report anything itself.
-  on "$leader" sh -c 'echo KONSUL_VERIFY_OPTIONS=--identiy /key >>/etc/konsul/backup.conf'
-  run on "$leader" systemctl start konsul-verify.service
-  on "$leader" konsulctl snapshot status | grep "the weekly test on n$leader, since .*unexpected argument '--identiy'"
-  on "$leader" sed --in-place '/^KONSUL_VERIFY_OPTIONS=/d' /etc/konsul/backup.conf
-  on "$leader" systemctl reset-failed konsul-verify.service
-  on "$leader" konsulctl snapshot report verified --resolved
-  has_no_failure "$leader"
+  wait_until "no job fails" 60 has_no_failure "$leader"
 }
 
 @test "Secure a cluster: backups are encrypted and tested without the private key, and the service sends the test message" {
-  local leader recipient archive
+  local leader n recipient archive
   leader=$(leader_host)
   recipient=$(documented "$leader" "age-keygen -o konsul-backup.key" 2>&1 | sed --quiet 's/^Public key: //p')
-  on "$leader" cp --archive /etc/konsul/backup.conf /root/backup.conf
-  printf '%s\n' "KONSUL_BACKUP_OPTIONS=--recipient $recipient" KONSUL_NOTIFY_TO=mailto:ops@example.net |
-    on "$leader" tee --append /etc/konsul/backup.conf
-  # shellcheck disable=SC2016 # a script
-  on "$leader" install /dev/stdin /usr/sbin/sendmail <<<'#!/bin/sh
+  for n in 1 2 3; do
+    # shellcheck disable=SC2016 # a script
+    on "$n" install /dev/stdin /usr/sbin/sendmail <<<'#!/bin/sh
 cat >"$STATE_DIRECTORY/mail"'
-  [[ $(on "$leader" stat --format=%a /etc/konsul/backup.conf) == 600 ]]
-  documented "$leader" "sudo systemctl restart konsul-archive konsul-notify"
-  documented "$leader" "sudo konsulctl notify --test"
+  done
+  as_alice "$leader" "sudo konsulctl settings set backup.recipient=$recipient notify.to=mailto:ops@example.net"
+  wait_until "the test message is sent" 30 documented "$leader" "sudo konsulctl notify --test"
   on "$leader" grep ops@example.net /var/lib/konsul-notify/mail
-  archive=$(documented "$leader" "sudo konsulctl snapshot backup" | sed --quiet 's/^Saved as \(.*\.age\), verified .*/\1/p')
+  archive=$(as_alice "$leader" "sudo konsulctl snapshot backup" | sed --quiet 's/^Saved as \(.*\.age\), verified .*/\1/p')
   on "$leader" konsulctl snapshot verify "$archive" --identity /home/alice/konsul-backup.key
   on "$leader" systemctl restart konsul-verify.service
   wait_logged "$leader" "verified by a test restore, and encrypted" konsul-verify.service
   has_no_failure "$leader"
-  on "$leader" mv /root/backup.conf /etc/konsul/backup.conf
-  on "$leader" systemctl restart konsul-archive.service konsul-notify.service
-  on "$leader" rm /usr/sbin/sendmail
+  on "$leader" konsulctl settings unset backup.recipient notify.to
+  for n in 1 2 3; do on "$n" rm /usr/sbin/sendmail; done
 }
 
 @test "runbooks: the commands for hosts with the packages succeed" {
@@ -193,8 +182,9 @@ cat >"$STATE_DIRECTORY/mail"'
   on "$leader" install -D /dev/stdin /etc/systemd/system/chrony.service.d/container.conf <<<$'[Unit]\nConditionCapability='
   on "$leader" systemctl daemon-reload
   on "$leader" systemctl start chrony
+  # Commands with a placeholder need values of the operator.
   # shellcheck disable=SC2016 # a prompt
-  mapfile -t commands < <(sed --quiet '/^```console$/,/^```$/s/^\$ //p' "$REPO"/runbooks/*.md)
+  mapfile -t commands < <(sed --quiet '/^```console$/,/^```$/s/^\$ //p' "$REPO"/runbooks/*.md | grep --invert-match …)
   [[ ${#commands[@]} -ge 5 ]]
   # The restarts of earlier tests count for the limit of systemd.
   on "$leader" systemctl reset-failed konsul-archive.service
@@ -205,7 +195,7 @@ cat >"$STATE_DIRECTORY/mail"'
 }
 
 @test "backups into a bucket, encrypted: the leader saves them, and tests the newest one" {
-  local moto s3 told keys recipient n leader saved archive failures=()
+  local moto s3 told key_pair recipient n leader saved archive failures=()
   moto=$(moto_environment "$REPO")
   # The simulated S3 runs as long as this pipe is open for writing.
   mkfifo "$BATS_TEST_TMPDIR/s3"
@@ -214,53 +204,66 @@ cat >"$STATE_DIRECTORY/mail"'
     <"$BATS_TEST_TMPDIR/s3" >"$BATS_TEST_TMPDIR/s3.told" 2>"$BATS_TEST_TMPDIR/s3.log" {s3}>&- 3>&- &
   wait_until "S3 is served" 60 test -s "$BATS_TEST_TMPDIR/s3.told"
   told=$(cat "$BATS_TEST_TMPDIR/s3.told")
-  keys=$(jq --raw-output '"[default]\naws_access_key_id = \(.access_key_id)\naws_secret_access_key = \(.secret_access_key)"' <<<"$told")
   recipient=$(age-keygen --output "$BATS_TEST_TMPDIR/identity" 2>&1 | sed --quiet 's/^Public key: //p')
   for n in 1 2 3; do
-    on "$n" install -D --mode=0600 /dev/stdin /etc/credstore/aws-credentials <<<"$keys"
     on "$n" install -D --mode=0600 /dev/stdin /etc/credstore/backup-identity <"$BATS_TEST_TMPDIR/identity"
-    on "$n" cp --archive /etc/konsul/backup.conf /root/backup.conf
-    on "$n" tee --append /etc/konsul/backup.conf <<END
-KONSUL_BACKUP_TO=s3://backups/konsul
-AWS_REGION=us-east-1
-AWS_ENDPOINT_URL=$(jq --raw-output .endpoint <<<"$told")
-KONSUL_BACKUP_OPTIONS=--recipient $recipient
-KONSUL_VERIFY_OPTIONS=--identity /run/credentials/konsul-verify.service/backup-identity
-END
     failures[n]=$(metric "$n" failures_total)
   done
+  key_pair=$(jq --raw-output '"\(.access_key_id):\(.secret_access_key)"' <<<"$told")
+  on 1 konsulctl settings set backup.to=s3://backups/konsul "backup.endpoint=$(jq --raw-output .endpoint <<<"$told")" \
+    backup.credentials=- "backup.recipient=$recipient" \
+    "backup.verify_options=--identity /run/credentials/konsul-verify.service/backup-identity" <<<"$key_pair"
   saved=$(on 2 konsulctl snapshot status --json | jq .saved.index)
   as_alice 2 "sudo konsulctl kv put color blue"
 
-  # The leader reports its new settings first. Otherwise another server would save in its place, too.
   leader=$(leader_host)
-  on "$leader" systemctl start konsul-backup.service
-  for n in 1 2 3; do [[ $n == "$leader" ]] || on "$n" systemctl start konsul-backup.service; done
+  for n in 1 2 3; do on "$n" systemctl start konsul-backup.service; done
   echo list >&"$s3"
   wait_until "it lists the bucket" 20 has_lines "$BATS_TEST_TMPDIR/s3.told" 2
-  archive=$(tail --lines=1 "$BATS_TEST_TMPDIR/s3.told" | jq --raw-output 'keys | join(" ")')
+  archive=$(tail --lines=1 "$BATS_TEST_TMPDIR/s3.told" | jq --raw-output 'keys | map(select(contains("/base/"))) | last')
   [[ $archive =~ ^konsul/[^[:space:]]*\.kbs\.age$ ]]
   for n in 1 2 3; do
-    on "$n" journalctl --unit=konsul-backup.service --output=cat >"$BATS_TEST_TMPDIR/journal"
-    tail --lines=5 "$BATS_TEST_TMPDIR/journal" | if [[ $n == "$leader" ]]; then grep "$archive"; else grep "Nothing to do"; fi
+    if [[ $n == "$leader" ]]; then wait_logged "$n" "$archive" konsul-backup.service; else wait_logged "$n" "Nothing to do" konsul-backup.service; fi
   done
-  [[ $(on 2 konsulctl snapshot status --json | jq --argjson before "$saved" '.saved.index > $before') == true ]]
+  [[ $(on 2 konsulctl snapshot status --json | jq --argjson before "$saved" '.saved.index > $before and .only_on_servers != true') == true ]]
 
   for n in 1 2 3; do on "$n" systemctl start konsul-verify.service; done
   [[ $(on 2 konsulctl snapshot status --json | jq '.verified.index == .saved.index') == true ]]
   # Without the identity, the archive cannot be read.
-  run on "$leader" env AWS_SHARED_CREDENTIALS_FILE=/etc/credstore/aws-credentials AWS_REGION=us-east-1 \
-    AWS_ENDPOINT_URL="$(jq --raw-output .endpoint <<<"$told")" konsulctl snapshot verify "s3://backups/$archive"
+  run on "$leader" konsulctl snapshot verify "s3://backups/$archive"
   echo "$output"
   [[ $status -eq 3 && $output == *"--identity"* ]]
-  for n in 1 2 3; do
-    [[ $(metric "$n" failures_total) == "${failures[n]}" ]]
-    on "$n" mv /root/backup.conf /etc/konsul/backup.conf
-    on "$n" systemctl reset-failed konsul-archive.service
-    on "$n" systemctl restart konsul-archive.service
-  done
+  for n in 1 2 3; do [[ $(metric "$n" failures_total) == "${failures[n]}" ]]; done
+  on 1 konsulctl settings unset backup.to backup.endpoint backup.credentials backup.recipient backup.verify_options
   exec {s3}>&-
   wait
+}
+
+@test "the package konsulctl starts nothing, works with a profile, and neither package removes the other" {
+  local laptop=4
+  on 1 cp --archive /etc/konsul/konsul.toml /root/konsul.toml
+  on 1 tee --append /etc/konsul/konsul.toml <<<$'[https]\nlisten = ["0.0.0.0:8501"]'
+  on 1 systemctl restart konsul
+  wait_until "the cluster is healthy" 60 is_well
+  host_make "$laptop"
+  cp "$HOSTS_DIR/pages.md" "$BATS_TEST_TMPDIR/pages.md"
+  HOSTS=$laptop hosts_user "$BATS_TEST_TMPDIR/pages.md" "$REPO/daemon/docs/access-control.md"
+  download "$laptop" "$(echo "$PACKAGES"/konsulctl_*.deb)"
+  documented "$laptop" "sudo apt install ./konsulctl_*.deb"
+  [[ -z $(on "$laptop" systemctl list-unit-files --no-legend 'konsul*') ]]
+  on 1 konsulctl acl token create --keys billing/ --description ben --ttl 90d --profile >"$HOSTS_DIR/ben.toml"
+  download "$laptop" "$HOSTS_DIR/ben.toml"
+  documented "$laptop" "install -D -m 600 ben.toml ~/.config/konsul/config.toml"
+  documented "$laptop" "konsulctl kv put billing/currency EUR"
+  on 1 mv /root/konsul.toml /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul
+
+  download "$laptop" "$(echo "$PACKAGES"/konsul_*.deb)"
+  as_alice "$laptop" "sudo apt install --yes ./konsul_*.deb"
+  as_alice "$laptop" "sudo apt install --yes --reinstall ./konsulctl_*.deb"
+  as_alice "$laptop" "sudo apt remove --yes konsulctl"
+  wait_until "its daemon answers" 20 is_alive "$laptop"
+  wait_until "the cluster is healthy" 60 is_well
 }
 
 @test "documents: a changed address applies after a restart" {

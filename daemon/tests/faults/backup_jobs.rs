@@ -315,7 +315,6 @@ fn a_follower_keeps_its_own_backups_and_reports_their_status() {
     let cluster = Cluster::start(3);
     let leader = Host::new(&cluster, &cluster.nodes[cluster.leader()], "");
     let second = Host::new(&cluster, &cluster.nodes[cluster.followers()[0]], "");
-    assert!(second.run_ok(SAVE).starts_with("Nothing to do"));
     second.configure("KONSUL_BACKUP_OWN_COPY=yes");
     second.break_destination();
     assert!(!second.run(SAVE).status.success());

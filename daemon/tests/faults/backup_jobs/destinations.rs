@@ -314,6 +314,53 @@ fn a_local_directory_on_each_host_is_a_problem_only_if_it_lacks_the_backups_of_t
     site.has_problem("backup-saved", LACKS_BACKUP).unwrap();
 }
 
+#[test]
+fn every_point_in_time_survives_the_loss_of_any_server_and_its_period_goes_with_it() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::start(3);
+    let mut site = site_with_forgotten_mount(&cluster, &[0, 1, 2]);
+    assert!(site.daily_backup());
+    site.start_archivers();
+    let mut indexes = Vec::new();
+    for leader in [0, 1, 2] {
+        site.change_leader(leader);
+        put(site.leader().node, "leader", &leader.to_string());
+        indexes.push(site.leader().node.get("/v1/kv/leader").unwrap().json::<Value>()[0]["ModifyIndex"].clone());
+    }
+    for host in &site.hosts {
+        for (value, index) in indexes.iter().enumerate() {
+            wait_until("each server alone restores each value", || {
+                let output = host.run(&site.line(&format!("snapshot get TO leader --raw --at-index {index}")));
+                ensure(output.stdout.trim_ascii() == value.to_string().as_bytes(), format!("{output:?}"))
+            });
+        }
+    }
+
+    let [lost, survivor] = [&site.hosts[0], &site.hosts[2]];
+    let wait_status = |words: &str, has_period: bool| {
+        wait_until(words, || {
+            let text = survivor.run_ok("snapshot status");
+            ensure(text.contains(words) && text.contains("as last tested") == has_period, text)
+        });
+    };
+    lost.run_ok(&site.line(VERIFY));
+    wait_status(&format!("on {}: any point in time", lost.node.name), true);
+    assert!(survivor.run_ok("status").contains("only on the servers' own disks"));
+    lost.node.kill9();
+    wait_status(&format!("on {}: unknown", lost.node.name), false);
+    survivor.run_ok(&format!("cluster remove {} --force", lost.node.name));
+    wait_until("its period is gone", || ensure(survivor.status()["restorable"].is_null(), "it is still reported"));
+
+    survivor.run_ok(&site.line(VERIFY));
+    let tested = survivor.status()["restorable"]["from_index"].as_u64().unwrap();
+    survivor.run_ok(&site.line(SAVE));
+    survivor.run_ok(&site.line("snapshot prune --scheduled TO --keep-last 1"));
+    let status = survivor.status();
+    assert!(status["restorable"]["from_index"].as_u64() > Some(tested), "retention shortens the period: {status}");
+}
+
 /// Returns a site with a share on a file system that is no disk. The servers in `unmounted` have a disk in its place.
 fn site_with_forgotten_mount<'c>(cluster: &'c Cluster, unmounted: &[usize]) -> Site<'c> {
     let share = cluster.dir.join("share");
@@ -335,14 +382,13 @@ fn a_share_that_only_the_former_leader_has_ever_mounted_is_a_problem() {
     let cluster = Cluster::start(3);
     let followers = cluster.followers();
     let site = site_with_forgotten_mount(&cluster, &followers);
-    assert!(site.daily_backup());
-    site.change_leader(followers[0]);
     assert!(!site.daily_backup());
-    site.has_problem("backup-saved", "check the mount").unwrap();
+    wait_until("the others report it", || site.has_problem("backup-saved", "check the mount"));
+    site.change_leader(followers[0]);
     let plan = site.leader().run(&site.line("snapshot restore TO --dry-run"));
     assert!(plan.status.success() && String::from_utf8_lossy(&plan.stderr).contains(LACKS_BACKUP), "{plan:?}");
 
-    site.store.attach(site.leader(), true);
+    site.hosts.iter().for_each(|host| site.store.attach(host, true));
     assert!(site.daily_backup());
     wait_problems(site.leader().node, &[]);
 }
@@ -367,11 +413,14 @@ fn a_share_that_the_leader_has_never_mounted_is_a_problem() {
 
 #[test]
 fn a_server_that_may_not_write_to_the_share_is_a_problem_before_it_leads() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
     let cluster = Cluster::start(3);
     let share = cluster.dir.join("share");
-    fs::create_dir(&share).unwrap();
-    let site = Site::start(&cluster, Store::Share(share.clone()));
+    let site = site_with_forgotten_mount(&cluster, &[]);
     assert!(site.daily_backup());
+    assert!(site.hosts[cluster.followers()[0]].run_ok(&site.line(SAVE)).starts_with("Nothing to do"));
     let _leading = site.leader().start(&site.line(FOLLOW));
     site.write_until_restorable();
     let follower = &site.hosts[cluster.followers()[0]];

@@ -192,7 +192,7 @@ fn local_disks_cause_no_failure_and_keep_each_day_restorable_while_servers_and_l
     if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
-    // The log is short, so that a server which leads again cannot continue the one on its disk.
+    // The log is short, so that a server which joins again cannot continue the one on its disk.
     let raft = "snapshot_entries = 20\nkeep_entries = 20";
     let cluster = Cluster::prepare(Options { nodes: 3, raft, ..Options::static_peers() });
     let calendar = Calendar::start(&[&cluster]);
@@ -204,7 +204,7 @@ fn local_disks_cause_no_failure_and_keep_each_day_restorable_while_servers_and_l
         fs::create_dir(host.dir.join("lib/konsul-backup")).unwrap();
     }
     let start_archiver = |host| KillOnDrop(calendar.command(host, FOLLOW).stderr(Stdio::null()).spawn().unwrap());
-    let mut archivers: Vec<KillOnDrop> = hosts.iter().map(start_archiver).collect();
+    let _archivers: Vec<KillOnDrop> = hosts.iter().map(start_archiver).collect();
     let mut indexes = Vec::new();
     for day in 0..40 {
         calendar.set_day(day);
@@ -235,17 +235,12 @@ fn local_disks_cause_no_failure_and_keep_each_day_restorable_while_servers_and_l
         if day % 7 == 0 || day == 39 {
             for (past, index) in indexes.iter().enumerate().skip(day.saturating_sub(RESTORABLE_DAYS)) {
                 let line = format!("snapshot get TO day --raw --at-index {index} --server unix:///absent");
-                let has_it =
-                    |host| String::from_utf8_lossy(&calendar.run(host, &line).stdout).trim() == past.to_string();
-                assert!(hosts.iter().rev().any(has_it), "on day {day}, no host restores day {past}");
+                let has_it = |host: &Host<'_>| {
+                    String::from_utf8_lossy(&calendar.run(host, &line).stdout).trim() == past.to_string()
+                };
+                let copies = hosts.iter().filter(|host| has_it(host)).count();
+                assert!(copies >= 2, "on day {day}, {copies} hosts restore day {past}");
             }
         }
     }
-
-    // The service also prunes once an hour, which the simulated days do not shorten. The log after the newest archive always stays.
-    archivers[0] = start_archiver(&hosts[0]);
-    wait_until("the log of the first leader has expired", || {
-        let days = days_of(local_files(&hosts[0], ".kls"));
-        ensure(days.first() == Some(&4), format!("{days:?}"))
-    });
 }
