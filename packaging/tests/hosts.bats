@@ -564,6 +564,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   chat_begin
   type_section "Store backups off-host" age-keygen
   recipient=$(age-keygen -y "$(home 4)/konsul-backup.key")
+  export EXAMPLES
   EXAMPLES="s|https://s3.example.net|$(jq --raw-output .endpoint "$HOSTS_DIR/s3.told")|; s/age1…/$recipient/"
   bucket_keys | to_clipboard
   type_section "Store backups off-host"

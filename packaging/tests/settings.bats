@@ -27,6 +27,7 @@ END
     on "$n" systemctl restart konsul-archive konsul-notify
   done
   form_cluster
+  management_token 1 >/dev/null
 }
 
 teardown_file() {
@@ -87,7 +88,15 @@ is_announced() {
   on 1 konsulctl services deregister "$1"
 }
 
-status_has() { on 1 konsulctl status | grep "$1"; }
+status_has() { on 1 konsulctl status | tee "$HOSTS_DIR/status" | grep "$1"; }
+
+teardown() { if_failed tell_services; }
+
+tell_services() {
+  local n
+  cat "$HOSTS_DIR"/{status,chat}
+  for n in $HOSTS; do on "$n" journalctl --no-pager --lines=20 --unit=konsul-{archive,backup,verify,notify,settings} || true; done
+}
 
 is_revoked() { ! s3 "$1" "$(endpoint)/backups" >/dev/null; }
 

@@ -132,6 +132,11 @@ async fn run_notifier_loop(settings: &Settings, is_process_start: bool, context:
     }
 }
 
+fn outage_message(cluster: &str, changes: ProblemChanges) -> Message {
+    let time = now_ms();
+    Message::new(format!("outage-{}-{time}", host_name()), time, cluster, changes)
+}
+
 /// The cluster as the node of this host sees it.
 enum ClusterCondition {
     /// The node belongs to no cluster, or another failure does not concern the cluster.
@@ -222,31 +227,35 @@ impl<'c> Notifier<'c> {
         let mut item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
         ProblemReason::NoLeader.runbook().clone_into(&mut item.details.runbook);
         let cluster = self.outage_tracker.cluster_name().to_owned();
-        self.send_outage_message(
-            &cluster,
-            ProblemChanges { new_or_worse: vec![item.clone()], ..ProblemChanges::default() },
-        )
-        .await?;
+        let changes = ProblemChanges { new_or_worse: vec![item.clone()], ..ProblemChanges::default() };
+        if let Err(error) = self.send(&outage_message(&cluster, changes)).await {
+            self.outage_tracker.mark_undelivered(item)?;
+            return Err(error);
+        }
         self.outage_tracker.mark_announced(item)
     }
 
+    /// Announces the end of an outage, and also its beginning if that was not delivered. The cluster works again, so a message that the
+    /// receiver does not accept now waits in the record, like any other.
     async fn end_outage_if_recovered(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
         if !self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) {
             return Ok(());
         }
-        if let Some(item) = self.outage_tracker.announced_outage().cloned() {
-            let item = ProblemEntry { ending: Some(ProblemResolution::Recovered), ..item };
-            self.send_outage_message(cluster, ProblemChanges { resolved: vec![item], ..ProblemChanges::default() })
-                .await?;
+        let undelivered = self.outage_tracker.undelivered_outage().cloned();
+        if let Some(item) = self.outage_tracker.announced_outage().or(undelivered.as_ref()).cloned() {
+            let resolved = vec![ProblemEntry { ending: Some(ProblemResolution::Recovered), ..item }];
+            let changes = ProblemChanges { new_or_worse: Vec::from_iter(undelivered), resolved, omitted_count: 0 };
+            let message = outage_message(cluster, changes);
+            if let Err(error) = self.send(&message).await {
+                let mut stored = StoredNotifierState::read(&self.context.client).await?;
+                stored.record.enqueue(message);
+                stored.record.failure = format!("{error:#}");
+                if !stored.write(&self.context.client).await? {
+                    return Err(error);
+                }
+            }
         }
         self.outage_tracker.clear_outage_and_save_names(cluster, node)
-    }
-
-    /// Sends a message that cannot be recorded first, because the cluster did not answer.
-    async fn send_outage_message(&mut self, cluster: &str, changes: ProblemChanges) -> anyhow::Result<()> {
-        let time = now_ms();
-        let id = format!("outage-{}-{time}", host_name());
-        self.send(&Message::new(id, time, cluster, changes)).await
     }
 
     /// Sends a message. After a failure, the caller tries again, and gets the same error without an attempt until the pause has ended.

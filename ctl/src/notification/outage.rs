@@ -28,6 +28,8 @@ struct PersistedState {
     notifying: BTreeSet<String>,
     /// The outage, from its announcement to its end.
     announced: Option<ProblemEntry>,
+    /// The outage, if the receiver has not accepted its announcement.
+    undelivered: Option<ProblemEntry>,
     /// The boot of this host to which the times belong.
     boot: String,
     /// The beginning of the outage.
@@ -140,6 +142,21 @@ impl OutageTracker {
 
     pub(super) fn mark_announced(&mut self, item: ProblemEntry) -> anyhow::Result<()> {
         self.persisted.announced = Some(item);
+        self.persisted.undelivered = None;
+        self.save()
+    }
+
+    /// Returns the outage if it was due, but has not reached the receiver.
+    pub(super) fn undelivered_outage(&self) -> Option<&ProblemEntry> {
+        self.persisted.undelivered.as_ref()
+    }
+
+    /// Keeps the first announcement that has failed, so that the receiver learns of the outage even after its end.
+    pub(super) fn mark_undelivered(&mut self, item: ProblemEntry) -> anyhow::Result<()> {
+        if self.persisted.undelivered.is_some() {
+            return Ok(());
+        }
+        self.persisted.undelivered = Some(item);
         self.save()
     }
 

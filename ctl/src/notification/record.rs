@@ -99,18 +99,18 @@ impl SharedNotifierState {
         // A restored backup also restores the counter, so the counter alone could return the id of a message that was already sent.
         let id = format!("{cluster_id}-{time}-{}", self.created);
         let omitted_count = due.new_or_worse.len() - new_or_worse.len();
-        self.queue.push_back(Message::new(
-            id,
-            time,
-            &cluster.name,
-            ProblemChanges { new_or_worse, resolved, omitted_count },
-        ));
+        self.enqueue(Message::new(id, time, &cluster.name, ProblemChanges { new_or_worse, resolved, omitted_count }));
+        true
+    }
+
+    /// Adds a message. In a full queue, it replaces the oldest one, which the next delivery mentions.
+    pub(super) fn enqueue(&mut self, message: Message) {
+        self.queue.push_back(message);
         while self.queue.len() > QUEUED_MESSAGES_MAX || (self.queue.len() > 1 && self.encoded_len() > RECORD_BYTES_MAX)
         {
             self.drop_oldest_message();
             self.dropped += 1;
         }
-        true
     }
 
     /// Removes an announced problem if the evidence confirms its end, and returns its entry for the message about that.

@@ -315,6 +315,24 @@ fn a_message_that_the_webhook_refuses_is_a_problem_and_arrives_when_the_webhook_
 }
 
 #[test]
+fn an_outage_that_the_webhook_has_missed_is_announced_after_its_end() {
+    let cluster = Cluster::start(1);
+    let (server, webhook) = (Server::start(&cluster, &cluster.nodes[0]), Webhook::start());
+    server.store(&cluster.dir.join("backups"), &webhook);
+    server.run_ok("notify --test", "");
+    webhook.is_up.store(false, Ordering::Relaxed);
+    server.node.kill9();
+    wait_until("the notifier has tried to announce it", || {
+        let state = fs::read_to_string(server.dir.join("outage")).unwrap_or_default();
+        ensure(state.contains("does not answer"), state)
+    });
+    server.node.start();
+    wait_cause(server.node, "notifications");
+    webhook.is_up.store(true, Ordering::Relaxed);
+    wait_message(&webhook, "does not answer");
+}
+
+#[test]
 fn a_second_site_saves_to_a_destination_of_its_own() {
     let cluster = Cluster::start(2);
     let servers = Server::all(&cluster);

@@ -83,7 +83,7 @@ pub(crate) enum SettingsCommand {
     },
     /// Store the settings that the servers have in /etc/konsul/backup.conf
     #[command(after_help = "`konsulctl upgrade finalize` does this by itself. The command also takes the keys in \
-                            /etc/credstore/aws-credentials. It refuses if the voters differ, and keeps the settings \
+                            /etc/credstore/aws-credentials, and [proxy] in konsul.toml. It refuses if the voters differ, and keeps the settings \
                             that the files do not mention.\n\n\
                             Examples:\n  sudo konsulctl settings import")]
     Import,

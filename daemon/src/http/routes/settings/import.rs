@@ -65,9 +65,16 @@ pub(super) async fn on_request(context: &MemberContext, request: &ApiRequest<'_>
     }
     let members = Box::pin(describe_cluster(context)).await.members;
     let files = read_files(context, &members).await?;
-    let values = merge(&files).map_err(ApiError::conflict)?;
+    let mut values = merge(&files).map_err(ApiError::conflict)?;
+    add_proxy_of_config(&mut values, context.cluster.acl.proxy_of_config()).map_err(ApiError::conflict)?;
     let (candidate, changed) = with_values(context, &current.stored, &values, &files).await?;
-    check_encryption(&current.stored, &candidate, &SettingsChange::default()).map_err(ApiError::conflict)?;
+    // `--no-encryption` in the files is an explicit refusal.
+    let set = values
+        .iter()
+        .filter(|((host, _), _)| host == ALL_HOSTS)
+        .map(|((_, name), value)| (name.clone(), value.clone()));
+    let change = SettingsChange { set: set.collect(), ..SettingsChange::default() };
+    check_encryption(&current.stored, &candidate, &change).map_err(ApiError::conflict)?;
     let servers = members.iter().filter(|member| member.voter || candidate.has_own_copy(&member.name)).collect();
     let result = Box::pin(try_on(context, &candidate, servers, changed)).await?;
     if candidate != current.stored {

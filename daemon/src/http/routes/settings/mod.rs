@@ -19,6 +19,7 @@ use konsul_api::settings::{
     TrialAnswer,
 };
 use konsul_net::WebProxy;
+use std::sync::Once;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api(Method::Get, PATH, "Read the settings of backups, notifications and the web proxy")
@@ -136,6 +137,14 @@ pub(super) fn web_proxy(context: &MemberContext) -> Result<WebProxy, ApiError> {
             let opened = secrets::open_for_host(context, &stored, ALL_HOSTS);
             if opened.unreadable.iter().any(|name| name == PROXY_URL) {
                 return Err(ApiError::conflict("this server cannot open the setting proxy.url; set it again"));
+            }
+            if !opened.values.contains_key(PROXY_URL) && context.cluster.acl.proxy_of_config().contains_key(PROXY_URL) {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "proxy.url in the configuration has no effect; use `konsulctl settings set proxy.url=…`"
+                    );
+                });
             }
             opened.values
         }
