@@ -210,8 +210,13 @@ impl View {
     /// Returns the applications of the agent with this name, ordered by name.
     pub fn host_apps(&self, name: &str) -> Result<Vec<&str>, StateError> {
         let Some(host) = self.agent_host(name)? else { return Ok(Vec::new()) };
-        let token = self.acl_token(&host.value.token_id().accessor())?;
-        Ok(token.into_iter().flat_map(|row| row.value.identities.services).map(|app| app.name).collect())
+        let token = self.host_token(&host.value)?;
+        Ok(token.into_iter().flat_map(|token| token.identities.services).map(|app| app.name).collect())
+    }
+
+    /// Returns the token of an agent; `None`: it has no grants.
+    pub fn host_token(&self, host: &AgentHost<'_>) -> Result<Option<AclToken<'_>>, StateError> {
+        Ok(self.acl_token(&host.token_id().accessor())?.map(|row| row.value))
     }
 
     /// Whether any application has been granted.

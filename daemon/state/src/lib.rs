@@ -11,6 +11,7 @@
 
 mod acl;
 mod agent_host;
+mod agent_lifecycle;
 mod audit;
 mod author;
 mod batch;
@@ -67,7 +68,8 @@ pub use acl::{
     MANAGEMENT_RULES, NodeIdentity, PermissionBasis, Permissions, PolicyCache, READ_ONLY_POLICY_ID,
     READ_ONLY_POLICY_NAME, ResolvedToken, Resource, Rule, ServiceIdentity, TokenLocality, is_host_accessor,
 };
-pub use agent_host::{AgentHost, RemoveAgent};
+pub use agent_host::AgentHost;
+pub use agent_lifecycle::RemoveAgent;
 pub use audit::{
     AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, AuditId, AuditRow, PruneAudit,
 };

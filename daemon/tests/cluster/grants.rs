@@ -29,6 +29,7 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
 
     root_gets(web, "PUT /v1/kv/web/password", "first", 200);
     assert!(konsulctl::run_ok(server, "kv history web/password").contains(&format!("host {}", web.name)));
+    assert!(konsulctl::run_ok(server, "acl who key:read web/password").contains(&format!("host {}", web.name)));
     let refused = root_gets(other, "GET /v1/kv/web/password", "", 403);
     assert!(refused.text().contains(&format!("nodes allow {} web", other.name)), "{refused}");
     root_gets(other, "POST /v1/cluster/allow", &json!({ "node": other.name, "apps": ["web"] }).to_string(), 403);

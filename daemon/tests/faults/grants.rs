@@ -38,7 +38,7 @@ fn a_grant_survives_a_restart_without_servers_and_a_recovery() {
     let cluster = granted_cluster(3);
     let [survivor, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     assert_eq!(agent.admin_request("PUT", "/v1/agent/service/register", br#"{"Name":"web"}"#).unwrap().status, 200);
-    cluster.assert_digests_equal();
+    wait_output(survivor, "services web", &agent.name);
     cluster.nodes.iter().for_each(Node::kill9);
     agent.terminate();
     agent.start();

@@ -38,6 +38,13 @@ impl HostTokenId {
     }
 }
 
+impl AgentHost<'_> {
+    /// Returns the id of the token that has the grants of this host.
+    pub fn token_id(&self) -> HostTokenId {
+        HostTokenId::of(self.name, &self.spki_hash)
+    }
+}
+
 /// Whether this is the accessor of a host token.
 pub fn is_host_accessor(accessor: &[u8; 16]) -> bool {
     accessor.starts_with(&ACCESSOR_PREFIX)

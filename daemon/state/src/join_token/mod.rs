@@ -8,7 +8,8 @@ mod record;
 pub(crate) use record::decode;
 pub use record::{JoinToken, JoinTokenRevocation, JoinTokenUse};
 
-use crate::agent_host::{self, AgentHost};
+use crate::agent_host::AgentHost;
+use crate::agent_lifecycle;
 use crate::audit::{self, AUDIT_TEXT_BYTES_MAX, AuditEvent, invalid_text_reason};
 use crate::fields::fields;
 use crate::grant::invalid_apps_reason;
@@ -211,7 +212,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
         let token = get(w, &id)?;
         let has_joined = match &token {
             // An agent that was removed joins like a new one.
-            Some(token) if token.role == JoinRole::Agent => agent_host::has_joined(w, name, &spki_hash)?,
+            Some(token) if token.role == JoinRole::Agent => agent_lifecycle::has_joined(w, name, &spki_hash)?,
             Some(token) => token.was_used_by(&spki_hash),
             None => false,
         };
@@ -241,7 +242,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
         let Some(mut token) = token else { return Ok(Outcome::JoinTokenUsed(checked)) };
         if role == JoinRole::Agent {
             let is_autoscaled = token.is_for_autoscaling();
-            agent_host::add(
+            agent_lifecycle::add(
                 w,
                 index,
                 &AgentHost {

@@ -500,6 +500,9 @@ fn tokens_that_allow(
     now_ms: u64,
 ) -> Result<Vec<Token>, ApiError> {
     let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
+    for host in view.agent_hosts()? {
+        rows.extend(view.host_token(&host.value)?);
+    }
     if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
         rows.push(AclToken::anonymous());
     }

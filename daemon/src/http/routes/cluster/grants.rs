@@ -2,6 +2,7 @@
 
 use crate::acl::without_secrets;
 use crate::audit::{self, event};
+use crate::cluster::agent_release;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -127,6 +128,10 @@ fn warnings(view: &View, write: &WriteGrants<'_>, is_changed: bool) -> Result<Ve
     }
     if !write.allows {
         warnings.extend(join_token_warning(view, write)?);
+    } else if let Some(release) = agent_release::reported(view, write.host)?
+        && release.starts_with("1.")
+    {
+        warnings.push(format!("{} runs Konsul {release}, and needs its token files until it is upgraded", write.host));
     }
     Ok(warnings)
 }
