@@ -16,15 +16,39 @@ setup_file() {
 
 teardown() { teardown_pairs; }
 
-clear_failures() { clear_failure "$1" konsul-failover@worker && clear_failure "$1" konsul-failover@sysv; }
-
-lock_index() { on 1 konsulctl kv get "konsul/locks/$1" --json | jq --exit-status .LockIndex; }
+# Forgets all failures, and gives host 2 both services.
+reset_pairs() {
+  on 3 systemctl stop worker sysv
+  on 2 systemctl stop worker sysv
+  on 1 konsulctl kv delete konsul/locks/ --recurse
+  on 2 systemctl start worker sysv
+  wait_until "host 2 has both services" 30 is_in_dns 2 worker sysv
+  on 3 systemctl start worker sysv
+}
 
 signal_servers() { on "$1" pkill --signal "$2" --exact serve; }
 
 has_output() { admin_get "health/node/n$1" | grep --fixed-strings -- "$2"; }
 
 has_setting() { [[ $(on "$1" cat /etc/worker/settings/mode) == "$2" ]]; }
+
+has_no_rollout() { ! on 1 konsulctl kv get konsul/restarts/worker; }
+
+has_failed_start() { on 1 konsulctl kv get "konsul/locks/$2" | jq --exit-status ".failures[] | select(.host == \"n$1\") | .failed_starts > 0"; }
+
+# restarts_once COMMAND...: the command costs the worker its lock, and one host has started it again soon afterwards.
+restarts_once() {
+  local before
+  find_pair
+  before=$(property $ACTIVE InvocationID worker)
+  event
+  "$@"
+  wait_until "the worker runs again" 15 eval 'runs_anew 2 "$before" || runs_anew 3 "$before"'
+  echo "# in DNS after $(((${EPOCHREALTIME/./} - EVENT) / 1000)) ms" >&3
+  reset_pairs
+}
+
+runs_anew() { [[ $(property "$1" InvocationID worker) != "$2" && $(property "$1" ActiveState worker) == active ]] && is_in_dns "$1" worker; }
 
 # A service that ends earlier has failed to start.
 outlast_start() { sleep 15; }
@@ -33,7 +57,7 @@ outlast_start() { sleep 15; }
 break_standby() {
   on $STANDBY touch /etc/broken
   on $ACTIVE systemctl stop worker sysv
-  wait_until "the standby has failed" 30 eval 'on $STANDBY test -e /var/lib/konsul-lock/worker.service.failed -a -e /var/lib/konsul-lock/sysv.service.failed'
+  wait_until "the standby has failed" 30 eval 'has_failed_start $STANDBY worker && has_failed_start $STANDBY sysv'
   event
   on $ACTIVE systemctl start worker sysv
   serves_within 10 $ACTIVE
@@ -50,17 +74,21 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   wait_until "everything works" 30 everything_works
 }
 
-@test "a daemon that keeps dying soon after its start counts as failed" {
+@test "after a power cut, the standby takes over" {
   find_pair
-  outlast_start
   event
-  signal_servers $ACTIVE KILL
-  serves_within 10 $STANDBY
-  outlast_start
-  signal_servers $STANDBY KILL
-  wait_until "the status names the failure" 30 eval 'problem_has worker "has ended with code" && problem_has sysv "all processes"'
-  clear_failures $STANDBY
-  clear_failures $ACTIVE
+  host_stop $ACTIVE
+  serves_within 27 $STANDBY
+  host_boot $ACTIVE
+}
+
+@test "a restore, a deleted key and an ended session each cost one restart" {
+  find_pair
+  on 1 konsulctl snapshot save /root/healthy.kbs
+  restarts_once on 1 konsulctl snapshot restore --yes /root/healthy.kbs
+  restarts_once on 1 konsulctl kv delete konsul/locks/worker
+  end_session() { on 1 konsulctl sessions end "$(session_of konsul/locks/worker)"; }
+  restarts_once end_session
 }
 
 @test "a maintenance moves the services, and a host in maintenance takes no lock" {
@@ -86,66 +114,76 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   on $ACTIVE sh -c 'rm -r /run/systemd/system/worker.service.d && systemctl daemon-reload'
 }
 
-@test "a hung service hands over, also back to a host where it has hung before, and the status names its check" {
+@test "a hung service hands over, and without a standby it is started again" {
+  local before
   find_pair
+  outlast_start
+  on $STANDBY systemctl stop sysv
+  before=$(property $ACTIVE InvocationID sysv)
   event
   signal_servers $ACTIVE STOP
   wait_until "the status names the check" 30 eval 'problem_has worker "Timed out" && problem_has sysv "Timed out"'
-  serves_within 50 $STANDBY
-  wait_until "the status keeps the cause" 30 eval 'problem_has worker "was critical for 30s" && problem_has sysv "was critical for 30s"'
-  on 1 konsulctl status | grep "on n$ACTIVE: sudo journalctl --unit=konsul-failover@"
-  # This stop takes longer than the pause after a failure.
-  printf '%s\n' '[Service]' 'ExecStopPost=sleep 6' | put_file $STANDBY /run/systemd/system/worker.service.d/slow.conf
-  on $STANDBY systemctl daemon-reload
-  event
-  signal_servers $STANDBY STOP
-  serves_within 61 $ACTIVE
-  on $STANDBY sh -c 'rm -r /run/systemd/system/worker.service.d && systemctl daemon-reload'
-  clear_failures $STANDBY
+  serves_within 50 $STANDBY worker
+  wait_until "the other service runs anew" 30 eval '[[ $(property $ACTIVE InvocationID sysv) != "$before" ]] && is_in_dns $ACTIVE sysv'
+  on 1 konsulctl kv get konsul/locks/worker | grep "was critical: .*Timed out"
+  reset_pairs
 }
 
-@test "a dependency that fails for both hosts moves each service once, and no standby is deregistered" {
-  local n before
+@test "after a database has been down for a minute, the services return by themselves, and no standby is deregistered" {
+  local n
   find_pair
-  before=$(($(lock_index worker) + $(lock_index sysv)))
+  outlast_start
   for n in 2 3; do on $n touch /run/sick; done
-  wait_until "the services have moved" 60 eval '[[ $(property $STANDBY ActiveState worker sysv) == active ]]'
-  # Beyond a second grace period. The checks of the first host have then been critical for more than a minute.
-  sleep 40
-  # As a standby, the same check has failed with a refused connection.
-  problem_has worker "500 "
+  sleep 60
   event
   for n in 2 3; do on $n rm /run/sick; done
-  serves_within 5 $STANDBY
-  (($(lock_index worker) + $(lock_index sysv) == before + 2))
-  has_state $ACTIVE failed worker sysv
-  wait_until "the status keeps the cause" 30 problem_has worker "was critical for 30s: HTTP GET"
-  clear_failures $ACTIVE
+  # The standby has started them without the database, so they never pass there.
+  serves_within 90 $ACTIVE
+  wait_until "the status names the check" 30 problem_has worker "was critical: HTTP GET"
+  on 1 konsulctl status | grep "on n$STANDBY: sudo journalctl --unit=konsul-failover@"
 }
 
-@test "a night of reboots with a broken standby leaves the services running, and the failure on record" {
-  local n before invocations
+@test "a maintenance moves the services to a standby whose last start has failed" {
+  if is_in_dns 2 worker; then ACTIVE=2; else ACTIVE=3; fi
+  STANDBY=$((5 - ACTIVE))
+  has_state $STANDBY failed worker sysv
+  event
+  on $ACTIVE konsulctl maintenance on
+  serves_within 20 $STANDBY
+  on $ACTIVE konsulctl maintenance off
+  wait_until "everything works" 60 everything_works
+}
+
+@test "a reboot moves the services first, and waits if they fail on the standby" {
+  local before
   find_pair
-  break_standby
-  invocations=$(property $ACTIVE InvocationID worker sysv)
-  before=$(init_of $STANDBY)
-  for n in 2 3; do
-    printf '[Timer]\nOnCalendar=\nOnCalendar=*:*:0/5\n' | put_file $n /etc/systemd/system/konsul-reboot.timer.d/window.conf
-    on $n sh -c 'touch /run/reboot-required && systemctl daemon-reload && systemctl start konsul-reboot.timer'
-  done
-  wait_until "the standby has stopped" 120 is_gone "$before"
-  wait_until "it is back" 60 has_rebooted $STANDBY "$before"
-  wait_until "the failure is still reported" 60 eval 'problem_has worker "has ended with code 1" && problem_has sysv "all processes"'
-  wait_until "the active host waits" 60 reboot_waits $ACTIVE
-  sleep 10
-  [[ $(property $ACTIVE InvocationID worker sysv) == "$invocations" ]]
-  on $ACTIVE sh -c 'systemctl stop konsul-reboot.timer konsul-reboot.service && rm /run/reboot-required'
+  before=$(init_of $ACTIVE)
+  on $STANDBY touch /etc/broken
+  on $ACTIVE konsulctl reboot --dry-run | grep "first has to work on a standby"
+  event
+  run on $ACTIVE konsulctl reboot --wait 0s
+  [[ $status == 3 && $output == *"does not work on another host"* ]]
+  serves_within 20 $ACTIVE
+  on $ACTIVE touch /run/reboot-required
+  wait_until "the active host waits" 30 reboot_waits $ACTIVE
+  [[ $(init_of $ACTIVE) == "$before" ]]
+  on $ACTIVE rm /run/reboot-required
+  on $STANDBY rm /etc/broken
+  reset_pairs
+  find_pair
+  before=$(init_of $ACTIVE)
+  # PID 1 may be gone before it answers.
+  on $ACTIVE konsulctl reboot || true
+  is_in_dns $STANDBY worker sysv
+  wait_until "the host has stopped" 60 is_gone "$before"
+  wait_until "it is back" 60 has_rebooted $ACTIVE "$before"
 }
 
 @test "hosts that have both failed try again with a back-off, until a start succeeds" {
-  local since=$EPOCHSECONDS
-  if is_in_dns 2 worker; then ACTIVE=2; else ACTIVE=3; fi
-  STANDBY=$((5 - ACTIVE))
+  local since
+  find_pair
+  break_standby
+  since=$EPOCHSECONDS
   on $ACTIVE touch /etc/broken
   signal_servers $ACTIVE KILL
   sleep 30
@@ -153,53 +191,42 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   wait_until "the status names the failure" 30 problem_has worker "the last start has failed"
   event
   on $STANDBY rm /etc/broken
-  serves_within 50 $STANDBY
-  wait_until "that start has cleared the record" 30 on $STANDBY test ! -e /var/lib/konsul-lock/worker.service.failed
+  serves_within 100 $STANDBY
   on $ACTIVE rm /etc/broken
-  clear_failures $ACTIVE
+  reset_pairs
 }
 
-@test "a bad value breaks only the active instance, and the standby takes over with its earlier files" {
+@test "a bad value is taken back, a second one too, and the standby copies only a value that has passed" {
   local n
   find_pair
   on 1 konsulctl kv put worker/mode first
   on 1 konsulctl acl policy write worker - <<<"$(page_rules worker)"' key_prefix "worker/" { policy = "read" } key "konsul/restarts/worker" { policy = "write" }'
   for n in 2 3; do
-    grep --extended-regexp '^(WATCH|COMMAND|KONSUL_HTTP_TOKEN_FILE)=' "$REPO/daemon/docs/applications.md" | sed 's/ --owner web//; s/web/worker/g' |
-      put_file $n /etc/konsul/watch-worker.conf
+    printf '%s\n' 'WATCH=prefix worker/ --directory /etc/worker/settings --one-at-a-time worker' 'COMMAND=systemctl try-restart worker' \
+      KONSUL_HTTP_TOKEN_FILE=/etc/konsul/worker.token | put_file $n /etc/konsul/watch-worker.conf
     on $n sh -c 'mkdir /etc/worker && systemctl enable --now konsul-watch@worker'
     wait_until "host $n has the files" 60 has_setting $n first
   done
-  [[ $(on $STANDBY ls /etc/worker/settings/) == mode ]]
-  wait_until "the rollout has ended" 60 eval '! on 1 konsulctl kv get konsul/restarts/worker'
+  wait_until "the rollout has ended" 60 has_no_rollout
   event
   on 1 konsulctl kv put worker/mode broken
   serves_within 15 $STANDBY worker
+  wait_until "the first host has its files back" 15 has_setting $ACTIVE first
+  # Longer than a standby waits for a test.
   sleep 15
   has_setting $STANDBY first
   problem_has worker "the last start has failed"
+  event
+  on 1 konsulctl kv put worker/mode broken-too
+  serves_within 30 $ACTIVE worker
+  has_setting 2 first
+  has_setting 3 first
   on 1 konsulctl kv put worker/mode second
-  wait_until "the failed host has the correction" 30 has_setting $ACTIVE second
-  clear_failures $ACTIVE
+  wait_until "the active host has the correction" 30 has_setting $ACTIVE second
   wait_until "the other one follows" 60 has_setting $STANDBY second
-  wait_until "the rollout has ended" 60 eval '! on 1 konsulctl kv get konsul/restarts/worker'
-  on $ACTIVE sh -c 'systemctl stop sysv && sleep 1 && systemctl start sysv'
-}
-
-@test "a bad value with a broken standby reaches no host" {
-  local before
-  find_pair
-  break_standby
-  before=$(property $ACTIVE InvocationID worker)
-  on 1 konsulctl kv put worker/mode broken
-  sleep 20
-  has_setting 2 second
-  has_setting 3 second
-  [[ $(property $ACTIVE InvocationID worker) == "$before" ]]
+  wait_until "the rollout has ended" 60 has_no_rollout
   is_in_dns $ACTIVE worker
-  on 1 konsulctl kv put worker/mode second
-  on $STANDBY rm /etc/broken
-  clear_failures $STANDBY
+  reset_pairs
 }
 
 @test "a standby whose token is refused or whose unit is masked has failed, and a new token restarts nothing" {
@@ -226,28 +253,44 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   [[ $(property $STANDBY ActiveState sysv) == inactive ]]
 }
 
-@test "a host with another key does not start the service, and one without its drop-in is reported" {
+@test "no holder starts beside an instance without the drop-in" {
   local drop_in=/usr/local/lib/systemd/system/sysv.service.d/lock.conf
   find_pair
-  on 1 konsulctl acl policy write sysv - <<<"$(page_rules sysv)"' key "konsul/locks/typo" { policy = "write" }'
-  put_file $STANDBY /etc/konsul/failover-sysv.conf <<<KEY=konsul/locks/typo
-  on $STANDBY systemctl restart sysv
-  wait_until "the status names both keys" 30 problem_has sysv "key konsul/locks/sysv by its KEY, but this host has konsul/locks/typo"
-  is_in_dns $ACTIVE sysv
-  # The other host must not use the gap of a restart.
-  on $ACTIVE sh -c 'systemctl stop sysv && sleep 5 && systemctl start sysv'
-  wait_until "the first host has the service again" 30 is_in_dns $ACTIVE sysv
-  [[ $(property $STANDBY ActiveState sysv) == inactive ]]
-  on $STANDBY sh -c "rm /etc/konsul/failover-sysv.conf && systemctl stop sysv && mv $drop_in /root/ && systemctl daemon-reload"
+  on $STANDBY sh -c "systemctl stop sysv && mv $drop_in /root/ && systemctl daemon-reload"
   wait_until "the host is stopped" 30 has_state $STANDBY stopped sysv
   # The watcher would fail the test if both hosts ran the service.
   on $ACTIVE systemctl stop sysv
   on $STANDBY systemctl start sysv
   wait_until "the status names the drop-in" 10 has_output $STANDBY "sysv.service runs without its lock"
-  on $STANDBY sh -c "systemctl stop sysv && mv /root/lock.conf $drop_in && systemctl daemon-reload"
   on $ACTIVE systemctl start sysv
-  wait_until "the first host has the service" 30 is_in_dns $ACTIVE sysv
-  on $STANDBY systemctl start sysv
+  wait_until "the holder names the other host" 30 has_output $ACTIVE "n$STANDBY runs the service without this lock"
+  on $STANDBY sh -c "mv /root/lock.conf $drop_in && systemctl daemon-reload && systemctl restart sysv"
+  wait_until "a host has the service" 15 eval 'is_in_dns 2 sysv || is_in_dns 3 sysv'
+  reset_pairs
+}
+
+@test "a service that is renamed host by host keeps a common key, and its fencing token grows" {
+  local n before
+  token_of() { on "$1" sed --quiet s/^KONSUL_LOCK_INDEX=//p /run/konsul-lock/sysv/environment; }
+  keys_are() { [[ $(on "$1" cat /var/lib/konsul-lock/sysv.service.keys | xargs) == "$2" ]]; }
+  rename() { on "$1" sh -c "sed --in-place 's/name = .$2./name = \"$3\"/' /etc/konsul/services.d/sysv.hcl && systemctl reload konsul"; }
+  find_pair
+  before=$(token_of $ACTIVE)
+  on 1 konsulctl acl policy write sysv - <<<"$(page_rules sysv)"' key "konsul/locks/renamed" { policy = "write" }'
+  rename $STANDBY sysv renamed
+  wait_until "the standby locks both keys" 30 keys_are $STANDBY "konsul/locks/sysv konsul/locks/renamed"
+  rename $ACTIVE sysv renamed
+  on $ACTIVE systemctl stop sysv
+  wait_until "the standby has taken over" 15 is_in_dns $STANDBY renamed
+  on $ACTIVE systemctl start sysv
+  for n in 2 3; do wait_until "host $n has forgotten the former key" 60 keys_are $n konsul/locks/renamed; done
+  (($(token_of $STANDBY) > before))
+  before=$(token_of $STANDBY)
+  on $STANDBY sh -c 'systemctl stop sysv && sleep 1 && systemctl start sysv'
+  wait_until "the first host has taken over" 15 is_in_dns $ACTIVE renamed
+  (($(token_of $ACTIVE) > before))
+  for n in 2 3; do rename $n renamed sysv; done
+  reset_pairs
 }
 
 @test "a key that is deleted during a partition frees no lock, even for a standby that starts afterwards" {
@@ -267,7 +310,7 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   event
   cut_off $ACTIVE
   on 1 konsulctl snapshot restore --yes /root/now.kbs
-  serves_within 60 $STANDBY
+  serves_within 30 $STANDBY
   reconnect $ACTIVE
 }
 
@@ -278,18 +321,10 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   event
   kill -STOP "$init"
   cut_off $ACTIVE
-  serves_within 47 $STANDBY
+  serves_within 30 $STANDBY
   # If systemd went on, it would run the script that stops the dead daemon, which the watcher takes for the service.
   host_stop $ACTIVE
   reconnect $ACTIVE
-  host_boot $ACTIVE
-}
-
-@test "after a power cut, the standby takes over" {
-  find_pair
-  event
-  host_stop $ACTIVE
-  serves_within 47 $STANDBY
   host_boot $ACTIVE
 }
 
@@ -297,7 +332,7 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   local deadline
   find_pair
   printf '%s\n' '[Service]' ProtectHome=yes 'ExecStopPost=' \
-    'ExecStopPost=env KONSUL_HTTP_TOKEN_FILE=/missing konsulctl lock unused --unit %i.service --fence' |
+    'ExecStopPost=env KONSUL_HTTP_TOKEN_FILE=/missing konsulctl lock --unit %i.service --fence' |
     put_file $ACTIVE /run/systemd/system/konsul-failover@worker.service.d/fence.conf
   printf '%s\n' '[Service]' KillSignal=SIGCONT | put_file $ACTIVE /run/systemd/system/worker.service.d/stubborn.conf
   on $ACTIVE systemctl daemon-reload
@@ -308,30 +343,31 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   deadline=$(on $ACTIVE cat /run/konsul-lock/worker/stopping)
   wait_until "the deadline is near" 30 on $ACTIVE awk "{ exit \$1 * 1000 < $deadline - 5000 }" /proc/uptime
   on $ACTIVE systemctl kill --kill-whom=main --signal=STOP konsul-failover@worker
-  serves_within 47 $STANDBY
+  serves_within 30 $STANDBY
   journal_has $ACTIVE "Watchdog timeout" konsul-failover@worker.service
   on $ACTIVE sh -c 'rm -r /run/systemd/system/*worker.service.d && systemctl daemon-reload'
   reconnect $ACTIVE
 }
 
-@test "a unit with an escaped name gets its fencing token, and a second pair its own key" {
+@test "a unit with an escaped name gets its fencing token, under the key of its service" {
   local name='app@eu\x2dwest'
   put_unit 2 app@ 'EnvironmentFile=/run/konsul-lock/%N/environment' 'ExecStart=sh -c "printenv KONSUL_LOCK_KEY >/run/key; exec sleep infinity"'
   on 2 install -D /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$name.service.d/lock.conf"
   put_file 2 "/etc/konsul/$name.token" 0600 <<<"$TOKEN"
-  put_file 2 "/etc/konsul/failover-${name/\\/}.conf" <<<KEY=second/pair
-  on 2 sh -c "systemctl daemon-reload && systemctl start '$name'"
-  wait_until "it has the variables" 30 on 2 grep second/pair /run/key
-  on 2 systemctl stop "$name"
+  jq --null-input --arg unit "konsul-failover@$name.service" '{service: {name: "west", checks: [{unit: $unit}]}}' |
+    put_file 2 /etc/konsul/services.d/west.json
+  on 2 sh -c "systemctl daemon-reload && systemctl reload konsul && systemctl start '$name'"
+  wait_until "it has the variables" 30 on 2 grep konsul/locks/west /run/key
+  on 2 sh -c "systemctl stop '$name' && rm /etc/konsul/services.d/west.json && systemctl reload konsul"
 }
 
 @test "a standby waits for the longer TTL of a holder whose key is deleted during a partition" {
   local drop_in=/run/systemd/system/konsul-failover@worker.service.d/ttl.conf
   find_pair
-  printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock ${KEY} --standby --unit %i.service --failover-after 30s --ttl 35s' |
+  printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock --standby --unit %i.service --failover-after 30s --ttl 35s' |
     put_file $ACTIVE $drop_in
   on $ACTIVE sh -c 'systemctl daemon-reload && systemctl restart worker'
-  wait_until "the key names the time" 30 eval '[[ $(on 1 konsulctl kv get konsul/locks/worker) == *stops_within_s\":48* ]]'
+  [[ $(admin_get "session/info/$(session_of konsul/locks/worker)" | jq --raw-output '.[0].TTL') == 24s ]]
   serves_within 30 $ACTIVE worker
   event
   cut_off $ACTIVE
@@ -345,12 +381,12 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   local n
   find_pair
   for n in $STANDBY $ACTIVE; do
-    printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock ${KEY} --standby --unit %i.service --failover-after 30s --ttl 70s' |
+    printf '%s\n' '[Service]' ExecStart= 'ExecStart=konsulctl lock --standby --unit %i.service --failover-after 30s --ttl 70s' |
       put_file $n /etc/systemd/system/konsul-failover@worker.service.d/ttl.conf
     on $n sh -c 'systemctl daemon-reload && systemctl restart worker'
   done
   wait_until "the restart has kept the lock" 30 eval '[[ $(property $ACTIVE ActiveState worker) == active ]] && is_in_dns $ACTIVE worker'
-  [[ $(admin_get "session/info/$(session_of konsul/locks/worker)" | jq '.[0].LockDelay / 1e9') == 60 ]]
+  [[ $(admin_get "session/info/$(session_of konsul/locks/worker)" | jq '.[0].LockDelay / 1e9') == 83 ]]
   wait_until "the other host is its standby" 30 has_state $STANDBY standby worker
   event
   cut_off $ACTIVE
