@@ -10,7 +10,7 @@ from typing import Any
 from hosts import DNS, HTTP, LIMIT_S, Host
 from systems import Konsul
 
-# The counts of one round follow from this number, and from the limits in daemon/docs/sizes.md.
+# The counts of one round follow from this number, and from the limits in daemon/docs/limits.md.
 ROUNDS_TO_FILL = 1000
 # The history keeps only 200 changes a second. These keys have none, so that they do not displace the large values that fill it.
 WITHOUT_HISTORY = "small/"

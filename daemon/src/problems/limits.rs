@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_a_line_for_each_limit() {
-        let manual = include_str!("../../docs/sizes.md").replace(',', "");
+        let manual = include_str!("../../docs/limits.md").replace(',', "");
         for limit in RowLimit::ALL {
             assert!(manual.contains(&format!("| `{}` | {} |", limit.label(), limit.rows_max())), "{limit:?}");
         }
