@@ -6,7 +6,7 @@ use crate::support::{Cluster, Node, Options, agents, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
 
-const PAGE: &str = include_str!("../../docs/api.md");
+const PAGE: &str = include_str!("../../docs/routes.md");
 
 /// Routes that need a node without a cluster, access control that is off, or the services of the package.
 const SKIPPED_ROUTES: [&str; 4] =
@@ -143,7 +143,7 @@ fn every_api_example_works_and_its_response_has_the_documented_fields() {
             };
             let real: Value = serde_json::from_str(&response).unwrap_or_else(|e| panic!("{title}: {e}: {response}"));
             let wrong = difference(&content["application/json"]["schema"], &real, "answer");
-            assert_eq!(wrong, None, "correct the example of {title} in docs/api.md: {response}");
+            assert_eq!(wrong, None, "correct the example of {title} in examples.txt: {response}");
             shell.record_substitutions(&shown, &real);
         }
     }

@@ -1,13 +1,13 @@
-//! Describes the responses of routes, by the examples in the page of the API.
+//! Describes the responses of routes, by the examples in `examples.txt`.
 //!
-//! A block of the page has commands, each followed by its response. The fields of a response and their types are those of the example. A
+//! A block of that file has commands, each followed by its response. The fields of a response and their types are those of the example. A
 //! comment describes the first field of its line. An empty list is one of texts.
 
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
-/// The page of the API.
-pub(super) const API_DOC_MARKDOWN: &str = include_str!("../../../../docs/api.md");
+/// An example for each route, in Markdown. A test adds the descriptions of the routes, and writes the result to the manual.
+pub(super) const EXAMPLES: &str = include_str!("examples.txt");
 
 /// The start of a comment. No example has it in a value.
 const COMMENT_MARKER: &str = "  // ";
@@ -18,7 +18,7 @@ const ANY_FIELD_NAME_MARKER: &str = "any name";
 
 /// Returns the sections about routes by their headings, such as `GET /v1/kv/{key}`.
 pub(super) fn sections_by_heading() -> BTreeMap<&'static str, &'static str> {
-    API_DOC_MARKDOWN.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
+    EXAMPLES.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
 /// Returns OpenAPI's `content` of the responses in a section: for each media type, the distinct schemas of the examples in the section's

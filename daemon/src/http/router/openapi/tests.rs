@@ -62,7 +62,9 @@ $ curl --output a.archive localhost:8500/v1/a
     assert_eq!(Value::Object(responses::response_content(section)), content);
 }
 
-/// Parameters that the page explains once.
+const PAGE_NOTICE: &str = "<!-- UPDATE=1 writes this page in a test. Change the routes, or daemon/src/http/router/openapi/examples.txt. -->\n";
+
+/// Parameters that api.md explains once.
 const COMMON_PARAMS: [&str; 7] = ["dc", "pretty", "leader_redirect", "filter", "node-meta", "near", "literal"];
 
 /// Returns the part of a section that follows from the table of routes.
@@ -71,8 +73,8 @@ fn introduction(route: &Route) -> String {
     let permission = permission.map_or(String::new(), |permission| format!(" Permission: {permission}."));
     let reads = match route.read_params {
         ReadParamSupport::Ignored | ReadParamSupport::ValidatedOnly => "",
-        ReadParamSupport::Consistency => " [Consistency](#reads).",
-        ReadParamSupport::Blocking => " [Consistency and waiting](#reads).",
+        ReadParamSupport::Consistency => " [Consistency](api.md#reads).",
+        ReadParamSupport::Blocking => " [Consistency and waiting](api.md#reads).",
         ReadParamSupport::WaitForIndex => " Waits for `?index=`, at most for `?wait=`.",
     };
     let mut text = format!("{}.{permission}{reads}\n", route.summary);
@@ -89,14 +91,14 @@ fn introduction(route: &Route) -> String {
     if own.is_empty() { text } else { format!("{text}\n{}", lines.collect::<String>()) }
 }
 
-/// Returns the page with the introductions of all sections. Everything from the example on stays as it is.
+/// Returns the page of the routes: the examples, each after its introduction.
 fn page() -> String {
-    let mut sections = responses::API_DOC_MARKDOWN.split("\n### ");
-    let mut page = sections.next().unwrap().to_owned();
+    let mut sections = responses::EXAMPLES.split("\n### ");
+    let mut page = format!("{PAGE_NOTICE}{}", sections.next().unwrap());
     for section in sections {
         let (title, rest) = section.split_once('\n').unwrap();
         let route = ROUTES.iter().find(|route| section_heading(route) == title);
-        let route = route.unwrap_or_else(|| panic!("docs/api.md describes {title}, which is no route"));
+        let route = route.unwrap_or_else(|| panic!("examples.txt describes {title}, which is no route"));
         let own = ["```", "## "].iter().filter_map(|start| rest.find(start)).min();
         let own = own.map_or(String::new(), |at| format!("\n{}", &rest[at..]));
         page += &format!("\n### {title}\n\n{}{own}", introduction(route));
@@ -113,14 +115,16 @@ fn the_api_reference_describes_every_route() {
             .contains(&route.permission)
     }) {
         let title = section_heading(route);
-        assert!(sections.contains_key(title.as_str()), "add \"### {title}\" with an example to docs/api.md");
+        assert!(sections.contains_key(title.as_str()), "add \"### {title}\" with an example to examples.txt");
     }
     let page = page();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/routes.md");
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/api.md"), &page).unwrap();
+        std::fs::write(path, &page).unwrap();
     }
-    for (found, expected) in responses::API_DOC_MARKDOWN.lines().zip(page.lines()) {
-        assert_eq!(found, expected, "UPDATE=1 writes docs/api.md again");
+    let written = std::fs::read_to_string(path).unwrap();
+    for (found, expected) in written.lines().zip(page.lines()) {
+        assert_eq!(found, expected, "UPDATE=1 writes docs/routes.md again");
     }
-    assert_eq!(responses::API_DOC_MARKDOWN.len(), page.len(), "UPDATE=1 writes docs/api.md again");
+    assert_eq!(written.len(), page.len(), "UPDATE=1 writes docs/routes.md again");
 }
