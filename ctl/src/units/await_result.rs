@@ -51,7 +51,8 @@ enum Observation {
 impl Goal {
     /// Returns a sentence about the state that was reached.
     pub(super) async fn reach(&self, host: &Host) -> anyhow::Result<String> {
-        let steady_time = if matches!(self, Goal::Instance { has_changed: true, .. }) { STEADY_TIME } else { Duration::ZERO };
+        let steady_time =
+            if matches!(self, Goal::Instance { has_changed: true, .. }) { STEADY_TIME } else { Duration::ZERO };
         let began = Instant::now();
         let mut reached_at = None;
         let mut noted = String::new();
@@ -139,7 +140,9 @@ fn observe_timer(name: &str, timer: &Unit) -> Observation {
     }
     let next = match (timer.get("SubState"), timer.get("NextElapseUSecRealtime")) {
         ("running", _) => "it is due now".to_owned(),
-        ("waiting", "") | ("elapsed", _) => return Observation::Failed(format!("OnCalendar= of {id} has no future time")),
+        ("waiting", "") | ("elapsed", _) => {
+            return Observation::Failed(format!("OnCalendar= of {id} has no future time"));
+        }
         ("waiting", time) => format!("this host tries next at {time}"),
         (state, _) => return Observation::Failed(format!("{id} is {state}; `systemctl status {id}` shows why")),
     };
@@ -171,17 +174,26 @@ async fn observe_instance(name: &str, host: &Host) -> anyhow::Result<Observation
     };
     // The host has newer outputs than the catalog, and shows them without a grant.
     let mut newest = own_checks(host).await?;
-    let checks: Vec<Check> = own.checks.iter().map(|check| with_output(check, newest.remove(&check.check_id))).collect();
+    let checks: Vec<Check> =
+        own.checks.iter().map(|check| with_output(check, newest.remove(&check.check_id))).collect();
     let (state, cause) = InstanceState::with_cause(&checks);
     let active = instances.iter().find(|it| InstanceState::of(&it.checks).is_active());
     Ok(match (state, active) {
-        (InstanceState::Passing | InstanceState::Warning, _) => Observation::Reached(describe_active(own, host).await),
+        (InstanceState::Passing | InstanceState::Warning, _) => Observation::Reached(describe_active(own).await),
         (InstanceState::Standby, Some(active)) => {
             Observation::Reached(format!("this host is a standby of {name}, which runs on {}", active.node.node))
         }
-        (InstanceState::Standby, None) => Observation::Pending(format!("{name} works on no host; this one is a standby")),
+        (InstanceState::Standby, None) => {
+            Observation::Pending(format!("{name} works on no host; this one is a standby"))
+        }
         (InstanceState::Maintenance, _) => Observation::Reached(format!("{name} is in maintenance, and so not in DNS")),
-        (InstanceState::Failing | InstanceState::FailedStandby | InstanceState::Stopped | InstanceState::ShuttingDown, _) => {
+        (
+            InstanceState::Failing
+            | InstanceState::FailedStandby
+            | InstanceState::Stopped
+            | InstanceState::ShuttingDown,
+            _,
+        ) => {
             let output = cause.map(|check| text_of(check.output)).unwrap_or_default();
             let why = output.lines().next().unwrap_or("a check has no result yet");
             Observation::Pending(format!("{name} does not pass its checks: {why}"))
@@ -197,7 +209,7 @@ fn with_output(recorded: &Check, newest: Option<Check>) -> Check {
 }
 
 /// The checks use the loopback address, so this also tries the address that clients get.
-async fn describe_active(own: &Instance, host: &Host) -> String {
+async fn describe_active(own: &Instance) -> String {
     let service = &own.service;
     let name = &service.service;
     let port = service.port;
@@ -205,10 +217,9 @@ async fn describe_active(own: &Instance, host: &Host) -> String {
     if port == 0 {
         return format!("{name} is in DNS with {address}");
     }
+    let state = format!("{name} is in DNS with {address}, port {port}");
     if !accepts_connections(address, port).await && accepts_connections("localhost", port).await {
-        host.output.warn(&format!(
-            "warning: {name} accepts connections only on localhost, but clients get {address}; let it listen there, too"
-        ));
+        return format!("{state}, but accepts connections only on localhost; let it listen on that address, too");
     }
-    format!("{name} is in DNS with {address}, port {port}")
+    state
 }

@@ -27,7 +27,8 @@ pub(crate) struct OwnFile {
 impl OwnFile {
     pub(super) fn new(name: &str, path: impl Into<PathBuf>, body: &str) -> OwnFile {
         let checksum = short_hash(body, CHECKSUM_DIGITS);
-        let text = format!("{HEADER_PREFIX}{name} ({checksum}). Delete this line to maintain the file yourself.\n{body}");
+        let text =
+            format!("{HEADER_PREFIX}{name} ({checksum}). Delete this line to maintain the file yourself.\n{body}");
         OwnFile { path: path.into(), text }
     }
 

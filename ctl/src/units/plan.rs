@@ -95,7 +95,9 @@ impl Planner {
         let is_pulled_in = ["WantedBy", "RequiredBy", "TriggeredBy"].iter().any(|by| !unit.get(by).is_empty());
         if unit.get("UnitFileState") == "static" && !is_pulled_in {
             let id = unit.id();
-            self.plan.notes.push(format!("warning: {id} will not start at boot, because it has no WantedBy= in [Install]"));
+            self.plan
+                .notes
+                .push(format!("warning: {id} will not start at boot, because it has no WantedBy= in [Install]"));
         }
     }
 
@@ -247,7 +249,9 @@ async fn check_request(
         }
         if service.is("DynamicUser") && settings.owner.is_none() && !planner.has(&files::watch_path(name)) {
             let id = service.id();
-            notes.push(format!("{id} has a dynamic user, and finds {name}/FILE in $CREDENTIALS_DIRECTORY/settings_FILE"));
+            notes.push(format!(
+                "{id} has a dynamic user, and finds {name}/FILE in $CREDENTIALS_DIRECTORY/settings_FILE"
+            ));
         }
     }
     let lock_key = match request.form {
@@ -336,9 +340,14 @@ pub(crate) fn plan_removal(name: &str, host: &Host, is_unfinished: bool) -> anyh
         let unit = Unit::show(id)?;
         if unit.get("LoadState") == "loaded" {
             planner.run(&["disable", "--now", id]);
-            planner.plan.notes.push(format!(
-                "{id} is stopped and disabled, because it would now run without a lock; `systemctl enable --now {id}` allows that"
-            ));
+            planner.plan.notes.push(match unit.get("UnitFileState") {
+                "enabled" | "disabled" => format!(
+                    "{id} is stopped and disabled, because it would now run without a lock; `systemctl enable --now {id}` allows that"
+                ),
+                _ => format!(
+                    "warning: {id} is stopped, but cannot be disabled, and may start without a lock; `systemctl mask {id}` prevents that"
+                ),
+            });
         }
         if guard.path.ends_with(PAIR_GUARD) {
             planner.run(&["stop", &recipe::pair_holder(unit.stem())]);

@@ -76,7 +76,9 @@ pub(super) fn check_long_running(name: &str, service: &Unit) -> anyhow::Result<(
         return Ok(());
     }
     if let Some(part) = service.words("ConsistsOf").find(|part| part.contains('@') && !part.starts_with("konsul-")) {
-        return refuse(format!("{id} only starts other units; name the one that runs the application, as in --unit {part}"));
+        return refuse(format!(
+            "{id} only starts other units; name the one that runs the application, as in --unit {part}"
+        ));
     }
     if !service.is("RemainAfterExit") {
         return refuse(format!("{id} is a job that ends; `konsulctl unit once {name}` runs such a job on one host"));
@@ -108,7 +110,9 @@ pub(super) fn check_guard(service: &Unit, files: &[UnitFile]) -> anyhow::Result<
         let is_reset = |(setting, value): &(String, String)| setting.starts_with("Condition") && value.is_empty();
         if let Some((setting, _)) = file.assignments("Unit").into_iter().find(is_reset) {
             let path = file.path.display();
-            return refuse(format!("the empty {setting}= in {path} would let the service start without its lock; remove it"));
+            return refuse(format!(
+                "the empty {setting}= in {path} would let the service start without its lock; remove it"
+            ));
         }
     }
     for socket in service.words("TriggeredBy").filter(|unit| unit.ends_with(".socket")) {
@@ -248,8 +252,14 @@ pub(super) async fn check_unregistered(id: &str, host: &Host) -> anyhow::Result<
 
 /// Checks that the units of the application may read this key or prefix, and returns whether it exists. A holder unit uses the token file
 /// of `holder_stem` if there is one.
-pub(super) async fn check_access(name: &str, key: &str, holder_stem: Option<&str>, host: &Host) -> anyhow::Result<bool> {
-    let token_file = holder_stem.map(|stem| format!("{CONFIG_DIR}/{stem}.token")).filter(|path| Path::new(path).exists());
+pub(super) async fn check_access(
+    name: &str,
+    key: &str,
+    holder_stem: Option<&str>,
+    host: &Host,
+) -> anyhow::Result<bool> {
+    let token_file =
+        holder_stem.map(|stem| format!("{CONFIG_DIR}/{stem}.token")).filter(|path| Path::new(path).exists());
     let token = match &token_file {
         Some(path) => HeaderValue::from_str(file::read_text(path)?.trim()).with_context(|| format!("read {path}"))?,
         None => HeaderValue::from_static(""),
@@ -266,7 +276,9 @@ pub(super) async fn check_access(name: &str, key: &str, holder_stem: Option<&str
         }
     }
     match token_file {
-        Some(path) => refuse(format!("the token in {path} may not use {key}; delete that file to use the grant of this host")),
+        Some(path) => {
+            refuse(format!("the token in {path} may not use {key}; delete that file to use the grant of this host"))
+        }
         None => refuse(format!(
             "this host may not use {key}; on a server, run `sudo konsulctl nodes allow {} {name}`",
             fetch_host_name(&host.client).await?

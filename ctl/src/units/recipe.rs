@@ -203,7 +203,8 @@ mod tests {
             unit_file("override.conf", "ExecStop=later"),
         ];
         let first = service_drop_in("web", &service, &files, None);
-        let expected = format!("ExecStop=\nExecStop={}\nExecStop=-quit \"%i\"\nTimeoutStopSec=30s\n", drain_command("web"));
+        let expected =
+            format!("ExecStop=\nExecStop={}\nExecStop=-quit \"%i\"\nTimeoutStopSec=30s\n", drain_command("web"));
         assert!(first.text.ends_with(&expected), "{}", first.text);
         files.insert(2, unit_file(DROP_IN, &first.text));
         assert_eq!(service_drop_in("web", &service, &files, None), first);
@@ -211,7 +212,9 @@ mod tests {
 
     #[test]
     fn only_a_stop_timeout_that_would_cut_the_drain_short_is_raised() {
-        for (value, expected) in [("5", true), ("10s", true), ("500ms", true), ("0", false), ("5min", false), ("90", false)] {
+        for (value, expected) in
+            [("5", true), ("10s", true), ("500ms", true), ("0", false), ("5min", false), ("90", false)]
+        {
             assert_eq!(has_short_stop_timeout(&[unit_file("a", &format!("TimeoutSec={value}"))]), expected, "{value}");
         }
     }

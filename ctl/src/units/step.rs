@@ -1,11 +1,6 @@
 //! The steps of a plan. Each can be repeated.
 
-use super::{
-    await_result::Goal,
-    files::OwnFile,
-    request::Host,
-    systemd::journal_of,
-};
+use super::{await_result::Goal, files::OwnFile, request::Host, systemd::journal_of};
 use crate::{file, host::program};
 use anyhow::anyhow;
 use std::{fs, path::PathBuf};

@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn assignments_keep_their_text_across_continuations_and_comments() {
-        let text = "[Unit]\nExecStop=other\n[Service]\n ExecStop = -kill \\\n# note\n  \"%i\" $MAINPID\n;ExecStop=no\nUser=\n";
+        let text =
+            "[Unit]\nExecStop=other\n[Service]\n ExecStop = -kill \\\n# note\n  \"%i\" $MAINPID\n;ExecStop=no\nUser=\n";
         let file = UnitFile { path: "a.service".into(), is_drop_in: false, text: text.to_owned() };
         let expected = [("ExecStop", "-kill  \"%i\" $MAINPID"), ("User", "")];
         assert_eq!(file.assignments("Service"), expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
