@@ -133,7 +133,7 @@ function ofLocks(sessions) {
         checks.length > 0 && `as soon as ${checks.join(' or ')} fails, which takes seconds on a stopped host`,
         ttl && `within ${duration(2 * parseDuration(ttl))}`,
       ].filter(Boolean);
-      const end = `${behavior === 'delete' ? 'is deleted' : 'is released'} ${ends.join(', or else ') || 'only when its session is ended'}. `;
+      const end = `${behavior === 'delete' ? 'is deleted' : 'is lost'} ${ends.join(', or else ') || 'only when its session is ended'}. `;
       const lock = key === '<hidden>' ? key : roughKeyLink(key);
       const then = [end, link('sessions', id, name || id), ' holds it.'];
       return { key: `lock ${id} ${key}`, cells: [['Lock ', h('span.mono', {}, lock)], then] };

@@ -273,15 +273,6 @@ impl AclGuard {
         token.permissions.allows(resource, name, level)
     }
 
-    /// Like `allows`, for every key with this prefix.
-    pub fn allows_key_tree(&self, prefix: &[u8], level: Level) -> bool {
-        let Some(Enforcement { token, .. }) = &self.0 else { return true };
-        if level == Level::Write {
-            return token.permissions.allows_deleting_tree(prefix);
-        }
-        token.permissions.allows_reading_tree(Resource::Key, prefix) && self.allows(Resource::Key, prefix, level)
-    }
-
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
     pub fn allows_writing_any(&self, resource: Resource) -> bool {
         let Some(Enforcement { token, .. }) = &self.0 else { return true };

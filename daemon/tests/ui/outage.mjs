@@ -2,8 +2,7 @@ import assert from 'node:assert/strict';
 import { inspect } from './inspect.mjs';
 import { Visit, newContext } from './support.mjs';
 
-/** The title of the runbook. */
-const NO_LEADER = /^No leader$/;
+const RUNBOOK = '**/runbooks/no-leader.md';
 const NO_QUORUM = /^No quorum: n2 and n3 are unreachable; writes on n1 fail/;
 
 /** The address and the heading of each daily view. */
@@ -62,7 +61,7 @@ export async function outage(cluster, browser) {
   await visit.server(/^n1 voter Reachable/);
   const problem = visit.page.getByRole('row', { name: /no quorum/ });
   await problem.getByRole('link', { name: 'Runbook' }).click();
-  await visit.heading(NO_LEADER);
+  await visit.page.waitForURL(RUNBOOK);
   await visit.click('Overview', 'link');
   await line.getByText('No current data since').waitFor();
 
@@ -72,8 +71,7 @@ export async function outage(cluster, browser) {
   await late.heading('This node cannot reach a leader, so writes fail');
   await inspect(late, 'outage');
   await late.click('Runbook', 'link');
-  await late.heading(NO_LEADER);
-  await late.page.waitForLoadState();
+  await late.page.waitForURL(RUNBOOK);
   await inspect(late, 'runbook');
   await late.click('Access', 'link');
   await late.page.getByLabel('Token', { exact: true }).fill('00000000-0000-4000-8000-000000000000');

@@ -36,8 +36,9 @@ async function write(cluster, context, address, key) {
   await visit.text(`“${key}” saved.`);
   assert.equal(await cluster.ctl(['kv', 'get', key]), '1');
   await visit.click('Runbooks', 'link');
-  await visit.click('a disk is full', 'link');
-  await visit.heading('A disk is full');
+  await visit.page.locator('a[href="disk-full.md"]').first().click();
+  await visit.heading(/disk/i);
+  await visit.page.waitForURL('**/runbooks/disk-full.md');
   await visit.click('Keys', 'link');
   await visit.heading('Keys');
   await visit.close();

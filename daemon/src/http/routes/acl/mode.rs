@@ -2,7 +2,7 @@
 
 use super::{BODY_LIMIT, current_view_if_enabled};
 use crate::acl::api_mode;
-use crate::acl::{Caller, Principal, without_secrets};
+use crate::acl::{AclGuard, Caller, Principal, without_secrets};
 use crate::audit::event;
 use crate::cluster::forming::access::{confirm_open, is_confirmed_open};
 use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_on_other_members, collect_from_members};
@@ -183,6 +183,15 @@ pub(super) fn parse_permission(resource: &str, access: &str) -> Result<(Resource
     Ok((kind, Level::from_keyword(access).ok_or_else(|| unknown("Access", access))?))
 }
 
+/// Returns whether the client has this access to every key with the prefix. In watch mode, every client has.
+fn allows_key_tree(guard: &AclGuard, prefix: &[u8], level: Level) -> bool {
+    let guard = guard.without_recording();
+    if level == Level::Write {
+        return guard.require_delete_tree(prefix).is_ok();
+    }
+    guard.may_see_tree(prefix) && guard.allows(Resource::Key, prefix, level)
+}
+
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.
 pub(super) async fn evaluate_token_permissions(
     context: &MemberContext,
@@ -210,7 +219,7 @@ pub(super) async fn evaluate_token_permissions(
             check.allow = false;
         } else if check.resource == "key_prefix" {
             let (_, level) = parse_permission("key", &check.access)?;
-            check.allow = guard.allows_key_tree(check.segment.as_bytes(), level);
+            check.allow = allows_key_tree(&guard, check.segment.as_bytes(), level);
         } else {
             let (resource, level) = parse_permission(&check.resource, &check.access)?;
             check.allow = guard.allows(resource, check.segment.as_bytes(), level);
