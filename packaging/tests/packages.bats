@@ -225,7 +225,8 @@ cat >"$STATE_DIRECTORY/mail"'
   for n in 1 2 3; do
     if [[ $n == "$leader" ]]; then wait_logged "$n" "$archive" konsul-backup.service; else wait_logged "$n" "Nothing to do" konsul-backup.service; fi
   done
-  [[ $(on 2 konsulctl snapshot status --json | jq --argjson before "$saved" '.saved.index > $before and .only_on_servers != true') == true ]]
+  [[ $(on 2 konsulctl snapshot status --json | jq --argjson before "$saved" '.saved.index > $before') == true ]]
+  [[ $(on 2 konsulctl status) != *"only on the servers"* ]]
 
   for n in 1 2 3; do on "$n" systemctl start konsul-verify.service; done
   [[ $(on 2 konsulctl snapshot status --json | jq '.verified.index == .saved.index') == true ]]

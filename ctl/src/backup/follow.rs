@@ -83,6 +83,12 @@ struct WrittenLog {
     bytes: u64,
 }
 
+/// Decides when the next maintenance run begins.
+struct PruneSchedule {
+    written: Cell<WrittenLog>,
+    due: Notify,
+}
+
 /// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is. Old
 /// segments are bundled and removed beside them.
 struct LogArchiver<'f> {
@@ -96,8 +102,7 @@ struct LogArchiver<'f> {
     archived_index: Cell<u64>,
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
     purged_index: Cell<u64>,
-    since_prune: Cell<WrittenLog>,
-    prune_due: Notify,
+    pruning: PruneSchedule,
     continuity: LogContinuity,
     is_stopping: Cell<bool>,
     fetching_ended: Notify,
@@ -117,8 +122,10 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
         segment_queued: Notify::new(),
         archived_index: Cell::new(0),
         purged_index: Cell::new(0),
-        since_prune: Cell::new(WrittenLog { segments: SEGMENTS_BETWEEN_PRUNES, bytes: 0 }),
-        prune_due: Notify::new(),
+        pruning: PruneSchedule {
+            written: Cell::new(WrittenLog { segments: SEGMENTS_BETWEEN_PRUNES, bytes: 0 }),
+            due: Notify::new(),
+        },
         continuity: LogContinuity::default(),
         is_stopping: Cell::new(false),
         fetching_ended: Notify::new(),
@@ -428,21 +435,21 @@ impl LogArchiver<'_> {
 
     /// Maintains the log after a number of new segments, or earlier if they are large. `bytes`: the size of the newest one.
     async fn prune_and_bundle_if_due(&self, bytes: u64) {
-        let before = self.since_prune.get();
+        let before = self.pruning.written.get();
         let written = WrittenLog { segments: before.segments + 1, bytes: before.bytes.saturating_add(bytes) };
-        self.since_prune.set(written);
+        self.pruning.written.set(written);
         let is_large = written.bytes >= self.args.log_limits.bytes_between_prunes(&self.args.destination);
         if !is_large && written.segments < SEGMENTS_BETWEEN_PRUNES {
             return;
         }
-        self.since_prune.take();
+        self.pruning.written.take();
         // A single run prunes at its end, too, and the two must not overlap.
-        if self.args.once { self.prune_and_bundle().await } else { self.prune_due.notify_one() }
+        if self.args.once { self.prune_and_bundle().await } else { self.pruning.due.notify_one() }
     }
 
     async fn prune_loop(&self) -> Infallible {
         loop {
-            self.prune_due.notified().await;
+            self.pruning.due.notified().await;
             self.prune_and_bundle().await;
         }
     }

@@ -9,7 +9,7 @@ use super::{
         log_end,
         read_back::{EpochInventory, ExpectedLogRange},
     },
-    report, restorable_period,
+    report,
 };
 use crate::{
     backup_conf::BackupConf,
@@ -18,7 +18,7 @@ use crate::{
     exit::{Exit, ExitError},
 };
 use konsul_api::{
-    archive::{BackupDestination, BackupOperation, BackupSettings, BackupStatus, CompletedBackup},
+    archive::{BackupDestination, BackupOperation, BackupSettings, BackupStatus, CompletedBackup, RestorablePeriod},
     cluster::{ClusterStatus, MemberState},
 };
 
@@ -250,12 +250,25 @@ fn lost_backup_error(target: &BackupLocation, problem: &str) -> anyhow::Error {
     ExitError::with_code(Exit::DamagedArchive, text)
 }
 
+/// Returns the period that the last test has found in this host's destination.
+pub(super) fn tested_period<'r>(
+    reports: &'r BackupStatus,
+    node: &str,
+    destination: &BackupLocation,
+) -> Option<&'r RestorablePeriod> {
+    if keeps_own_backups(destination) {
+        reports.copies.by_server.iter().find(|copy| copy.node == node)?.restorable.as_ref()
+    } else {
+        reports.restorable.as_ref()
+    }
+}
+
 /// Returns what a test on `node` expects of the log in its destination, according to the cluster's reports. The end of the log is expected
 /// only if that node archives it there.
 fn expected_log(reports: &BackupStatus, node: &str, target: &BackupLocation) -> ExpectedLogRange {
     let location = target.reported_name();
     let is_relevant = |other: &str| other == node || !keeps_own_backups(target);
-    let tested = restorable_period::reported(reports, node, target);
+    let tested = tested_period(reports, node, target);
     let mut gaps_reported_until = tested.map_or(0, |period| period.from_index);
     // A lost segment cannot be recovered. So if a backup was saved after the test began to fail, the gaps before that backup count as
     // reported.

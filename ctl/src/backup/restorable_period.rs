@@ -9,24 +9,7 @@ use super::{
     job_assignment, report,
 };
 use crate::context::Context;
-use konsul_api::{
-    archive::{BackupStatus, RestorablePeriod},
-    cluster::ClusterStatus,
-    time::rfc3339,
-};
-
-/// Returns the period that the last test has found in this host's destination.
-pub(super) fn reported<'r>(
-    reports: &'r BackupStatus,
-    node: &str,
-    destination: &BackupLocation,
-) -> Option<&'r RestorablePeriod> {
-    if job_assignment::keeps_own_backups(destination) {
-        reports.server_copies.iter().find(|copy| copy.node == node)?.restorable.as_ref()
-    } else {
-        reports.restorable.as_ref()
-    }
-}
+use konsul_api::{archive::RestorablePeriod, cluster::ClusterStatus, time::rfc3339};
 
 /// Reports the later beginning of the period, if files have been removed since the test. A failure only causes a warning.
 pub(crate) async fn report_if_shortened(destination: &BackupLocation, history: &History, context: &Context) {
@@ -41,7 +24,7 @@ async fn try_report(destination: &BackupLocation, history: &History, context: &C
     }
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     let reports = report::local_status(context).await?;
-    let Some(tested) = reported(&reports, &status.node.name, destination) else { return Ok(()) };
+    let Some(tested) = job_assignment::tested_period(&reports, &status.node.name, destination) else { return Ok(()) };
     let (archives, segments) = listing::of_history(destination, history, context.output).await?;
     match shortened(tested, &archives, &segments) {
         Some(period) => report::send_period(period, destination, context).await,

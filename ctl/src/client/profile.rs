@@ -2,7 +2,6 @@
 //!
 //! It applies as a whole, and only in place of the default address. Its token is therefore never sent to another server.
 
-use super::server::ServerAddress;
 use crate::{exit::usage_error, file};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -33,7 +32,6 @@ pub(crate) struct Profile {
 /// The profile that this process uses.
 pub(super) struct ActiveProfile {
     pub(super) path: PathBuf,
-    pub(super) servers: Vec<ServerAddress>,
     pub(super) content: Profile,
 }
 
@@ -41,11 +39,11 @@ pub(super) fn active() -> Option<&'static ActiveProfile> {
     ACTIVE.get()
 }
 
-/// Reads this user's profile, and uses it from now on. Returns its servers, or `None` if the user has no profile.
-pub(super) fn activate() -> anyhow::Result<Option<Vec<ServerAddress>>> {
+/// Reads this user's profile, and uses it from now on. Returns `None` if the user has no profile.
+pub(super) fn activate() -> anyhow::Result<Option<&'static ActiveProfile>> {
     let Some(path) = path() else { return Ok(None) };
     let read = read(&path).map_err(|why| usage_error(format!("{}: {why}", path.display())))?;
-    Ok(read.map(|profile| ACTIVE.get_or_init(|| profile).servers.clone()))
+    Ok(read.map(|profile| ACTIVE.get_or_init(|| profile)))
 }
 
 fn path() -> Option<PathBuf> {
@@ -74,11 +72,10 @@ fn read(path: &Path) -> Result<Option<ActiveProfile>, String> {
     if !content.token.is_empty() && metadata.permissions().mode() & 0o077 != 0 {
         return Err(format!("other users may read its token; run: chmod 600 {}", path.display()));
     }
-    let servers = content.servers.iter().map(|server| server.parse()).collect::<Result<Vec<_>, _>>()?;
-    if servers.is_empty() {
+    if content.servers.is_empty() {
         return Err("it names no server".to_owned());
     }
-    Ok(Some(ActiveProfile { path: path.to_owned(), servers, content }))
+    Ok(Some(ActiveProfile { path: path.to_owned(), content }))
 }
 
 impl Profile {
@@ -113,7 +110,7 @@ mod tests {
         let servers = vec!["https://n1:8501".to_owned(), "https://[fd00::2]:8501".to_owned()];
         let profile = Profile { servers, token: "secret".to_owned(), ca: Some("-----BEGIN\nx".to_owned()) };
         let found = read_text(&profile.to_toml(), 0o600).unwrap().unwrap();
-        assert_eq!(found.servers.iter().map(ToString::to_string).collect::<Vec<_>>(), profile.servers);
+        assert_eq!(found.content.servers, profile.servers);
         assert_eq!([found.content.token, found.content.ca.unwrap()], ["secret", "-----BEGIN\nx\n"]);
     }
 
@@ -124,7 +121,6 @@ mod tests {
             ("servers = [\"n1\"]\ntoken = secret", 0o600, "line 2 is not valid"),
             ("servers = [\"n1\"]\ntokn = \"secret\"", 0o600, "line 2 is not valid"),
             ("servers = []", 0o600, "no server"),
-            ("servers = [\"ftp://n1\"]", 0o600, "not the address of a server"),
             ("", 0o600, "line 1 is not valid"),
         ] {
             let why = read_text(text, mode).err().unwrap();

@@ -155,8 +155,11 @@ pub(crate) fn default_servers() -> anyhow::Result<(Vec<ServerAddress>, AddressOr
     let this_host = ServerAddress::of_this_host();
     // The commands and units of a host's administrators are about that host, whatever their home directory contains.
     if !matches!(this_host, ServerAddress::Unix(_))
-        && let Some(servers) = profile::activate()?
+        && let Some(profile) = profile::activate()?
     {
+        let servers: Result<Vec<ServerAddress>, String> =
+            profile.content.servers.iter().map(|text| text.parse()).collect();
+        let servers = servers.map_err(|why| usage_error(format!("{}: {why}", profile.path.display())))?;
         return Ok((servers, AddressOrigin::Profile));
     }
     Ok((vec![this_host], AddressOrigin::Default))

@@ -348,9 +348,17 @@ pub struct BackupStatus {
     /// The directory that a server has found to be shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_directory: Option<String>,
+    /// What the loss of a server, or of all of them, would take.
+    #[serde(flatten)]
+    pub copies: BackupCopies,
+}
+
+/// The backups that the servers hold themselves.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupCopies {
     /// The present servers that keep backups of their own, on a local disk or in a second site.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub server_copies: Vec<ServerCopy>,
+    #[serde(rename = "server_copies", default, skip_serializing_if = "Vec::is_empty")]
+    pub by_server: Vec<ServerCopy>,
     /// Whether all reported backups are on the disks of the servers, so that the loss of all hosts takes them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_on_servers: bool,

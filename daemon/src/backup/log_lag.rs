@@ -53,7 +53,7 @@ fn is_writer(consensus: &Consensus) -> bool {
 }
 
 fn has_own_copy(status: &BackupStatus, node: &str) -> bool {
-    status.server_copies.iter().any(|copy| copy.node == node)
+    status.copies.by_server.iter().any(|copy| copy.node == node)
 }
 
 /// Records a failure of the job that archives the log, if this node is expected to run that job and no such failure of it is known yet.

@@ -8,7 +8,7 @@ use super::server_settings::{StoredDestination, cluster_destination, members_wit
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
-    BackupDestination, BackupFailure, BackupOperation, BackupReport, BackupStatus, CompletedBackup,
+    BackupCopies, BackupDestination, BackupFailure, BackupOperation, BackupReport, BackupStatus, CompletedBackup,
     MemberBackupSettings, RestorablePeriod,
 };
 use konsul_api::time::rfc3339;
@@ -134,7 +134,7 @@ pub async fn record_success(
         .await?;
     }
     if scope == ReportScope::ClusterDestination {
-        if before.server_copies.iter().all(|copy| copy.node != node.info.name) {
+        if before.copies.by_server.iter().all(|copy| copy.node != node.info.name) {
             resolve_failures_on_local_disks(consensus, reported.kind, &before).await?;
         }
         return Ok(Some(JobResult::SucceededForCluster { node_id: node.id }));
@@ -172,9 +172,10 @@ async fn record_period_of_own_copy(
     reported: &BackupReport,
     status: &BackupStatus,
 ) -> Result<bool, ReportError> {
-    let (Some(period), Some(destination)) = (&reported.restorable, &reported.destination) else { return Ok(false) };
+    let Some(period) = &reported.restorable else { return Ok(false) };
+    let Some(destination) = &reported.destination else { return Ok(false) };
     let name = &consensus.identity().name;
-    let is_own = status.server_copies.iter().any(|copy| copy.node == *name && copy.location == destination.location);
+    let is_own = status.copies.by_server.iter().any(|copy| copy.node == *name && copy.location == destination.location);
     if is_own {
         server_copies::record_period(consensus, &destination.location, period).await?;
     }
@@ -272,9 +273,11 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
         destination,
         servers,
         log_index: None,
-        only_on_servers: server_copies::are_only_on_servers(&saved_by_host, is_member),
+        copies: BackupCopies {
+            by_server: server_copies,
+            only_on_servers: server_copies::are_only_on_servers(&saved_by_host, is_member),
+        },
         saved_by_host,
-        server_copies,
         shared_directory: hosts.shared_directory,
     })
 }

@@ -110,13 +110,13 @@ fn describe_restorable(tested: Option<&RestorablePeriod>, failures: &[&BackupFai
 /// Describes what the shared destination can restore, and what each server with its own backups can.
 fn restorable_rows(status: &BackupStatus, members: &[Member]) -> Vec<String> {
     let mut rows = Vec::new();
-    let is_on_each_server = status.server_copies.iter().any(|copy| !is_second_site(status, &copy.node));
+    let is_on_each_server = status.copies.by_server.iter().any(|copy| !is_second_site(status, &copy.node));
     if !is_on_each_server {
         let failures: Vec<_> =
             status.failures.iter().filter(|failure| !is_second_site(status, &failure.node)).collect();
         rows.push(describe_restorable(status.restorable.as_ref(), &failures));
     }
-    for copy in &status.server_copies {
+    for copy in &status.copies.by_server {
         let is_down = members.iter().any(|member| member.name == copy.node && member.state == Some(MemberState::Down));
         let failures: Vec<_> = status.failures.iter().filter(|failure| failure.node == copy.node).collect();
         let text = if is_down {
@@ -138,7 +138,7 @@ fn describe(status: &BackupStatus, members: &[Member]) -> String {
     rows.push(("Saved", describe_last_run(status.saved.as_ref())));
     rows.push(("Verified", describe_last_run(status.verified.as_ref())));
     rows.extend(restorable_rows(status, members).into_iter().map(|text| ("Restorable", text)));
-    if status.only_on_servers {
+    if status.copies.only_on_servers {
         rows.push(("Backups", NO_OFF_HOST_BACKUP.to_owned()));
     }
     for BackupFailure { kind, node, since, cause } in &status.failures {
