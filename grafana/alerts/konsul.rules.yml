@@ -63,7 +63,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} nodes claim to be the leader"
           description: "For 30 s, more than one node has reported that it is the leader and has quorum."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
       - alert: KonsulClusterSplit
         # Also fires if Prometheus reaches only the side that was recovered.
         expr: max by (cluster, cluster_id) (konsul_problems{reason="split_brain"}) > 0
@@ -72,7 +72,7 @@ groups:
         annotations:
           summary: "Former members of {{ $labels.cluster }} are running as a separate cluster"
           description: "After a forced recovery, both sides may be accepting writes. Send all clients to one side."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
       - alert: KonsulQuorumLost
         expr: |
           cluster:konsul_members_heard:count
@@ -95,7 +95,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has a failure tolerance of {{ $value }}, lower than intended"
           description: "A voter is down, unhealthy, or was never added. The cluster is available, with less redundancy."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-at-risk.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulNoToleranceLeft
         expr: |
           max by (cluster, cluster_id) (konsul_autopilot_failure_tolerance) == 0
@@ -106,7 +106,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the next failure stops the cluster"
           description: "If one more voter fails, every write fails."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-at-risk.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulNodeDown
         expr: |
           max by (cluster, cluster_id) (konsul_raft_members) - cluster:konsul_members_heard:count > 0
@@ -127,7 +127,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} changed leader {{ $value | humanize }} times in 15 minutes"
           description: "Each change pauses writes for about a second. Usual causes: a slow disk, the network, or CPU starvation."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/frequent-elections.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/no-leader.md'
       - alert: KonsulNoProgress
         expr: konsul_raft_progress_wait_seconds > 10
         for: 1m
@@ -191,7 +191,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.node }} differs by {{ $value | humanizeDuration }} from that of Prometheus"
           description: "Certificates and join tokens depend on the clock. Replication does not."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/clock-skew.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/local-fault.md'
       - alert: KonsulVersionSkewLong
         expr: count by (cluster, cluster_id) (count by (cluster, cluster_id, version) (konsul_build_info)) > 1
         for: 6h
@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has run {{ $value }} versions side by side for 6 hours"
           description: "An upgrade was not finished, or one node was forgotten."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/version-skew.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/rolling-upgrade.md'
       - alert: KonsulRestartMissing
         expr: max by (cluster, cluster_id, node) (konsul_program_replaced) == 1
         for: 1h
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} still runs the old binary an hour after an upgrade"
           description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/version-skew.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/rolling-upgrade.md'
 
   - name: konsul-disk
     rules:
@@ -259,7 +259,7 @@ groups:
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
           description: "The p99 flush latency is above 0.1 s, which slows down writes."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulFsyncVerySlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, node, le) (rate(konsul_raft_log_fsync_seconds_bucket[5m]))) > 1
@@ -268,7 +268,7 @@ groups:
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
           description: "The p99 flush latency is above 1 s: the disk is failing or overloaded."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulApplySlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, node, le) (rate(konsul_raft_apply_latency_ms_bucket[5m]))) > 150
@@ -277,7 +277,7 @@ groups:
         annotations:
           summary: "A write through {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanize }} ms"
           description: "The p99 write latency is above 150 ms."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulStateDigestMismatch
         expr: increase(konsul_raft_state_digest_mismatch_total[30m]) > 0
         for: 0m
@@ -404,7 +404,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} refused {{ $value | humanize }} join attempts in 15 minutes"
           description: "A host is using an outdated token, or an attacker is guessing tokens."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/add-node.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replace-node.md'
 
   - name: konsul-backup
     rules:
@@ -558,7 +558,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} for signed tokens had a wrong secret in 10 minutes"
           description: "An application has an outdated secret, or an attacker is guessing secrets. The audit log has the client and address."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/access-denied.md'
       - alert: KonsulTokensUnavailable
         expr: |
           sum by (cluster, cluster_id, node) (
@@ -569,7 +569,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} could not sign {{ $value | humanize }} tokens in 5 minutes"
           description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/access-denied.md'
       - alert: KonsulSigningKeysOld
         expr: max by (cluster, cluster_id) (konsul_issuer_rotation_overdue_seconds) > 86400
         for: 10m
@@ -577,7 +577,7 @@ groups:
         annotations:
           summary: "The signing keys of {{ $labels.cluster }} should have been rotated {{ $value | humanizeDuration }} ago"
           description: "The leader waits while the voters' clocks differ by more than a minute."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/access-denied.md'
       - alert: KonsulDnsFailing
         expr: |
           sum by (cluster, cluster_id, node) (rate(konsul_dns_queries_total{result="failed"}[5m]))
@@ -587,7 +587,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} answers {{ $value | humanizePercentage }} of the DNS queries with an error"
           description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
 
       - alert: KonsulDnsRecursorFailing
         expr: |
@@ -599,7 +599,7 @@ groups:
         annotations:
           summary: "A DNS recursor of {{ $labels.node }} in {{ $labels.cluster }} fails"
           description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
 
   - name: konsul-links
     rules:

@@ -75,7 +75,7 @@ OVERVIEW = {
             steps=[(None, "red"), (1, "green")],
             mappings=values({"-1": ("0: one voter", "green")}),
             height=5,
-            runbook="quorum-at-risk",
+            runbook="node-down",
         ),
         stat(
             "Lag",
@@ -130,7 +130,7 @@ OVERVIEW = {
             "As reported by autopilot on the leader.",
             of_leader(f"konsul_autopilot_healthy{{{C}}}"),
             mappings=YES,
-            runbook="quorum-at-risk",
+            runbook="node-down",
         ),
         stat(
             "Roles",
@@ -144,7 +144,7 @@ OVERVIEW = {
             mappings=ROLES,
             text="value_and_name",
             width=6,
-            runbook="frequent-elections",
+            runbook="no-leader",
         ),
         stat("Nodes reporting", "Nodes that Prometheus can scrape.", f"count by (cluster) (konsul_build_info{{{C}}})", runbook="node-down"),
         stat(
@@ -182,7 +182,7 @@ OVERVIEW = {
             "The colour changes with the leader. A gap means no leader.",
             query(f"konsul_raft_is_leader{{{C}}}"),
             stack=True,
-            runbook="frequent-elections",
+            runbook="no-leader",
         ),
         graph(
             "Problems over time",
@@ -214,7 +214,7 @@ OVERVIEW = {
                 query(quantile(0.5, "konsul_raft_apply_latency_ms"), "{{node}} p50"),
             ],
             unit="ms",
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         graph(
             "Error rate",
@@ -278,21 +278,21 @@ OPERATIONS = {
             ],
             unit="s",
             steps=[(None, "green"), (0.5, "red")],
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         graph(
             "State commit latency",
             "Does not wait for the disk. Slow commits mean memory pressure or write-back.",
             query(quantile(0.99, "konsul_store_commit_seconds"), "{{node}} p99"),
             unit="s",
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         graph(
             "Quorum commit latency",
             "Time from appending an entry to its acknowledgement by a majority.",
             query(quantile(0.99, "konsul_raft_commit_latency_ms"), "{{node}} p99"),
             unit="ms",
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         graph(
             "Free disk space",
@@ -344,7 +344,7 @@ OPERATIONS = {
             "How long a thread with pending work has made no progress, for example on a slow disk.",
             query(f"konsul_thread_waiting_seconds{{{N}}}", "{{node}} {{thread}}"),
             unit="s",
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         row("Log and snapshots", collapsed=True),
         graph(
@@ -361,7 +361,7 @@ OPERATIONS = {
                 query(f"konsul_raft_log_segments{{{N}}}", "{{node}} files"),
                 query(f"konsul_raft_log_late_segments{{{N}}}", "{{node}} late"),
             ],
-            runbook="slow-disk",
+            runbook="replication-lag",
         ),
         graph(
             "Log entries per flush",
@@ -458,7 +458,7 @@ OPERATIONS = {
             f"max by (cluster) (abs(konsul_node_time_seconds{{{C}}} - timestamp(konsul_node_time_seconds{{{C}}})))",
             unit="s",
             steps=[(None, "green"), (0.5, "orange"), (5, "red")],
-            runbook="clock-skew",
+            runbook="local-fault",
             width=6,
         ),
         stat(
@@ -474,7 +474,7 @@ OPERATIONS = {
             f"sum by (cluster) (konsul_program_replaced{{{C}}})",
             steps=[(None, "green"), (1, "orange")],
             width=6,
-            runbook="version-skew",
+            runbook="rolling-upgrade",
         ),
         stat(
             "Cluster versions to finalize",
@@ -482,7 +482,7 @@ OPERATIONS = {
             f"min by (cluster) (konsul_program_cluster_version{{{C}}}) - min by (cluster) (konsul_cluster_version{{{C}}})",
             steps=[(None, "green"), (1, "orange")],
             width=6,
-            runbook="version-skew",
+            runbook="rolling-upgrade",
         ),
         stat("Keys", "Keys in the store.", f"max by (cluster) (konsul_kv_keys{{{C}}})", width=6),
         row("Elections", collapsed=True),
@@ -491,13 +491,13 @@ OPERATIONS = {
             "As seen by each node.",
             query(f"increase(konsul_raft_leader_changes_total{{{N}}}[15m])"),
             steps=[(None, "green"), (4, "red")],
-            runbook="frequent-elections",
+            runbook="no-leader",
         ),
         graph(
             "Elections in 15 minutes",
             "By outcome. lost: the candidate did not win a majority.",
             query(f"increase(konsul_raft_elections_total{{{N}}}[15m])", "{{node}} {{outcome}}"),
-            runbook="frequent-elections",
+            runbook="no-leader",
         ),
         row("Load", collapsed=True),
         graph(
@@ -549,7 +549,7 @@ OPERATIONS = {
             query(f"konsul_runtime_lag_seconds{{{N}}}", "{{node}} {{runtime}}"),
             unit="s",
             steps=[(None, "green"), (0.1, "red")],
-            runbook="frequent-elections",
+            runbook="no-leader",
         ),
         graph(
             "Dropped log lines per hour",
@@ -724,7 +724,7 @@ CERTIFICATES = {
             "Tokens that can still be used. Revoke those that are not needed.",
             f"max by (cluster) (konsul_join_tokens{{{C}}})",
             width=8,
-            runbook="add-node",
+            runbook="replace-node",
         ),
         graph(
             "Time to expiry",
@@ -760,7 +760,7 @@ CERTIFICATES = {
             "By result. Refused attempts mean an outdated token, or a guessing attack.",
             query(f"sum by (cluster, result) (increase(konsul_join_attempts_total{{{N}}}[1h]))", "{{result}}"),
             stack=True,
-            runbook="add-node",
+            runbook="replace-node",
         ),
         graph(
             "Promotions and removals per hour",
@@ -770,7 +770,7 @@ CERTIFICATES = {
                 query(f"increase(konsul_autopilot_demoted_total{{{N}}}[1h])", "{{node}} demoted"),
                 query(f"increase(konsul_autopilot_removed_total{{{N}}}[1h])", "{{node}} removed: {{reason}}"),
             ],
-            runbook="remove-node",
+            runbook="replace-node",
         ),
         graph(
             "Dropped audit events",
@@ -970,7 +970,7 @@ SERVICES = {
             query(rate("konsul_dns_queries_total", by="result"), "{{result}}"),
             unit="reqps",
             stack=True,
-            runbook="dns-failing",
+            runbook="request-errors",
         ),
         graph(
             "TCP connections and truncated replies",
@@ -985,7 +985,7 @@ SERVICES = {
             "By node. The node's log lists them.",
             query(f"konsul_dns_recursors_down{{{N}}}"),
             width=24,
-            runbook="dns-failing",
+            runbook="request-errors",
         ),
         row("Links to other datacenters", collapsed=True),
         graph(
@@ -1018,7 +1018,7 @@ SERVICES = {
             query(rate("konsul_issuer_requests_total", by="result"), "{{result}}"),
             unit="reqps",
             stack=True,
-            runbook="tokens-refused",
+            runbook="access-denied",
         ),
         graph(
             "Signing key rotation overdue",
@@ -1026,7 +1026,7 @@ SERVICES = {
             query(f"max by (cluster) (konsul_issuer_rotation_overdue_seconds{{{C}}})", "overdue"),
             unit="s",
             steps=[(None, "green"), (86400, "red")],
-            runbook="tokens-refused",
+            runbook="access-denied",
         ),
     ],
 }

@@ -114,6 +114,8 @@ has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]
     wait_until "the cluster is healthy" 60 is_well
     typed "$n" "snapshot backup"
     grep 'Saved as s3://.*\.age' "$TYPED"
+    # `runbooks/tests/run` types the two blocks that remove a server.
+    BLOCK=$((BLOCK + 2))
     page_end
   done
   wait_until "the cluster has no problem" 60 has_no_problem

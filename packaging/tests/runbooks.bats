@@ -224,6 +224,7 @@ has_archived() {
   for n in 1 2 3; do host_boot "$n"; done
   last=$(last_write)
   form_cluster
+  store_bucket 1 "backup.recipient=$(age-keygen -y "$(home 1)/konsul-backup.key")"
   page_begin all-hosts-lost
   typed 1 --dry-run
   typed 1 --yes
@@ -235,7 +236,6 @@ has_archived() {
   wait_until "the agent misses its servers" 30 is_unready 5
   typed 5 "cluster join"
   outage_end "$safe" "$last"
-  typed "1 2 3" "systemctl restart"
   typed 1 "snapshot backup"
   ! grep serfHealth "$TYPED" || false
   page_end

@@ -193,7 +193,7 @@ fn check_metrics(server: &ServerAddress, metrics: &str, now: f64) -> Vec<Finding
     findings.push(ok_or_bad(
         skew < CLOCK_SKEW_S_MAX,
         format!("the clock of {server} agrees with this host"),
-        format!("the clock of {server} differs by {skew:.3} s from this host: see runbooks/clock-skew.md"),
+        format!("the clock of {server} differs by {skew:.3} s from this host: see runbooks/local-fault.md"),
     ));
     for (label, what) in [("cert=\"node\"", "certificate"), ("cert=\"https\"", "HTTPS certificate")] {
         let Some(end) = metric_value(metrics, "konsul_tls_cert_not_after_timestamp_seconds", label) else { continue };
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(all_ok[2].found, "the certificate of http://n1:8500 is valid for 72 more hours");
         for (from, to, runbook) in [
             ("read_only{node=\"n1\"} 0", "read_only{node=\"n1\"} 1", "disk-full"),
-            ("1000000.5", "1000002.5", "clock-skew"),
+            ("1000000.5", "1000002.5", "local-fault"),
             ("1259200", "1028799", "certificates"),
         ] {
             let findings = findings_for(&HEALTHY_METRICS.replace(from, to));

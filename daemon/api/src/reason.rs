@@ -169,11 +169,11 @@ const fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static
 
 const NO_LEADER: Remedy = on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster leader")
     .advice("start the nodes that are down, or repair the network; to find them");
-const TOLERANCE_REDUCED: Remedy = on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state");
+const TOLERANCE_REDUCED: Remedy = on_any_server(Quorum, "node-down.md", "sudo konsulctl autopilot state");
 const TWO_VOTERS: Remedy =
-    on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token").advice("add a third voter");
+    on_any_server(Quorum, "replace-node.md", "sudo konsulctl cluster generate-token").advice("add a third voter");
 const SPLIT_BRAIN: Remedy =
-    on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+    on_any_server(Quorum, "quorum-loss.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
         .advice("send all clients to one side, and create a token there; on each server of the other side");
 const STATE_FULL: Remedy = on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
     .advice("delete keys, or raise storage.map_size on every node, then check");
@@ -181,17 +181,17 @@ const OBJECT_LIMIT: Remedy = on_any_server(Quorum, "disk-full.md", "sudo konsulc
     .advice("remove unused objects, then check konsul_state_objects");
 const SERVICE_FAILING: Remedy = on_any_server(Service, "services-failing.md", "konsulctl services NAME");
 const MEMBER_DOWN: Remedy = on_its_host(Member, "node-down.md", "systemctl status konsul");
-const MEMBER_UNHEALTHY: Remedy = on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state");
+const MEMBER_UNHEALTHY: Remedy = on_any_server(Member, "node-down.md", "sudo konsulctl autopilot state");
 const NO_PROGRESS: Remedy = on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor");
 const LOCAL_FAULT: Remedy = on_its_host(Member, "local-fault.md", "sudo journalctl --unit konsul");
 const DISK_FULL: Remedy =
     on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check");
 const DISK_READ_ONLY: Remedy = on_its_host(Member, "disk-full.md", "sudo journalctl --dmesg");
-const DISK_STALLED: Remedy = on_its_host(Member, "slow-disk.md", "sudo journalctl --dmesg");
+const DISK_STALLED: Remedy = on_its_host(Member, "replication-lag.md", "sudo journalctl --dmesg");
 const HOST_SILENT: Remedy = on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME");
 const HOST_CHECK_FAILING: Remedy = on_any_server(Host, "services-failing.md", "konsulctl nodes NAME");
 const DEFINITIONS_IGNORED: Remedy = on_its_host(Host, "services-failing.md", "sudo konsulctl doctor");
-const DATACENTER_DIFFERS: Remedy = on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
+const DATACENTER_DIFFERS: Remedy = on_its_host(Host, "request-errors.md", "sudo systemctl restart konsul")
     .advice("set http.datacenter as on the other servers, then run");
 const FORMER_DATACENTER_NAMED: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl status")
     .advice("give them the new name as the runbook shows, then check");

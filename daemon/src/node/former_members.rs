@@ -102,7 +102,7 @@ impl FormerMemberMonitor {
         if since_ms.is_some() && former.split_brain_since_ms.is_none() {
             let name = &former.name;
             let rpc = &former.peer_address;
-            tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
+            tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook quorum-loss");
         }
         former.split_brain_since_ms = since_ms;
     }

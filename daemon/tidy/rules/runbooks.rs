@@ -3,8 +3,6 @@
 use super::{files_under, root};
 use std::fs;
 
-/// Pages that only point to another one, so that their addresses keep working.
-const POINTERS: [&str; 2] = ["bootstrap.md", "incident-template.md"];
 /// A command deletes or overwrites data, or cannot be undone, if it has all parts of one entry and is not a dry run.
 const DESTRUCTIVE: &[&[&str]] = &[
     &["snapshot restore"],
@@ -172,7 +170,7 @@ fn every_runbook_is_listed_and_has_the_sections_of_its_kind() {
     let index = fs::read_to_string(root().join("runbooks/README.md")).unwrap();
     let (incidents, planned) = index.split_once("## Planned changes").unwrap();
     for (name, text) in runbooks() {
-        if name == "README.md" || POINTERS.contains(&name.as_str()) {
+        if name == "README.md" {
             continue;
         }
         let link = format!("({name})");

@@ -67,7 +67,7 @@ tests:
             exp_annotations:
               summary: "c: 2 nodes claim to be the leader"
               description: "For 30 s, more than one node has reported that it is the leader and has quorum."
-              runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: of three nodes one is gone, then two
     interval: 30s
@@ -118,7 +118,7 @@ tests:
             exp_annotations:
               summary: "c has a failure tolerance of 1, lower than intended"
               description: "A voter is down, unhealthy, or was never added. The cluster is available, with less redundancy."
-              runbook_url: http://localhost:8500/ui/runbooks/quorum-at-risk.md
+              runbook_url: http://localhost:8500/ui/runbooks/node-down.md
       - eval_time: 30m
         alertname: KonsulNoToleranceLeft
         exp_alerts:
@@ -126,7 +126,7 @@ tests:
             exp_annotations:
               summary: "c: the next failure stops the cluster"
               description: "If one more voter fails, every write fails."
-              runbook_url: http://localhost:8500/ui/runbooks/quorum-at-risk.md
+              runbook_url: http://localhost:8500/ui/runbooks/node-down.md
 
   - name: one change of leader, and one every two minutes
     interval: 1m
@@ -143,7 +143,7 @@ tests:
             exp_annotations:
               summary: "c changed leader 7.5 times in 15 minutes"
               description: "Each change pauses writes for about a second. Usual causes: a slow disk, the network, or CPU starvation."
-              runbook_url: http://localhost:8500/ui/runbooks/frequent-elections.md
+              runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
 
   - name: a node without progress, and one with a slow disk
     interval: 10s
@@ -258,4 +258,4 @@ tests:
             exp_annotations:
               summary: "The clock of n2 differs by 2s from that of Prometheus"
               description: "Certificates and join tokens depend on the clock. Replication does not."
-              runbook_url: http://localhost:8500/ui/runbooks/clock-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/local-fault.md

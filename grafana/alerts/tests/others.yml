@@ -100,12 +100,12 @@ tests:
             exp_annotations:
               summary: "A log flush on slow of c takes 203.8ms"
               description: "The p99 flush latency is above 0.1 s, which slows down writes."
-              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
           - exp_labels: { severity: warning, cluster: c, node: worst }
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
               description: "The p99 flush latency is above 0.1 s, which slows down writes."
-              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
       - eval_time: 20m
         alertname: KonsulFsyncVerySlow
         exp_alerts:
@@ -113,7 +113,7 @@ tests:
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
               description: "The p99 flush latency is above 1 s: the disk is failing or overloaded."
-              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: writes of four milliseconds and of half a second
     interval: 1m
@@ -132,7 +132,7 @@ tests:
             exp_annotations:
               summary: "A write through n2 of c takes 509.4 ms"
               description: "The p99 write latency is above 150 ms."
-              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a snapshot that is damaged
     interval: 1m
@@ -361,7 +361,7 @@ tests:
             exp_annotations:
               summary: "c refused 15 join attempts in 15 minutes"
               description: "A host is using an outdated token, or an attacker is guessing tokens."
-              runbook_url: http://localhost:8500/ui/runbooks/add-node.md
+              runbook_url: http://localhost:8500/ui/runbooks/replace-node.md
 
   - name: an upgrade that is finished, and one that is not
     interval: 4m
@@ -379,7 +379,7 @@ tests:
             exp_annotations:
               summary: "c has run 2 versions side by side for 6 hours"
               description: "An upgrade was not finished, or one node was forgotten."
-              runbook_url: http://localhost:8500/ui/runbooks/version-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/rolling-upgrade.md
 
   - name: a restart that came some minutes after the upgrade, and one that did not come
     interval: 5m
@@ -395,4 +395,4 @@ tests:
             exp_annotations:
               summary: "n2 of c still runs the old binary an hour after an upgrade"
               description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
-              runbook_url: http://localhost:8500/ui/runbooks/version-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/rolling-upgrade.md

@@ -5,9 +5,9 @@ tests:
   - name: problems without an alert of their own, and problems that no other metric shows
     interval: 1m
     input_series:
-      - { series: 'konsul_problems{cluster="c", node="n1", reason="two_voters", runbook="add-node.md"}', values: "0x5 1x40" }
-      - { series: 'konsul_problems{cluster="c", node="n2", reason="two_voters", runbook="add-node.md"}', values: "0x45" }
-      - { series: 'konsul_problems{cluster="c", node="n1", reason="split_brain", runbook="split-brain.md"}', values: "0x5 1x40" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="two_voters", runbook="replace-node.md"}', values: "0x5 1x40" }
+      - { series: 'konsul_problems{cluster="c", node="n2", reason="two_voters", runbook="replace-node.md"}', values: "0x45" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="split_brain", runbook="quorum-loss.md"}', values: "0x5 1x40" }
       - { series: 'konsul_problems{cluster="c", node="n1", reason="member_down", runbook="node-down.md"}', values: "0x5 2x40" }
       - { series: 'konsul_problems{cluster="c", node="n1", reason="backup_test_failed", runbook="backup-restore.md"}', values: "0x5 1x40" }
     alert_rule_test:
@@ -16,11 +16,11 @@ tests:
       - eval_time: 12m
         alertname: KonsulProblem
         exp_alerts:
-          - exp_labels: { severity: warning, cluster: c, reason: two_voters, runbook: add-node.md }
+          - exp_labels: { severity: warning, cluster: c, reason: two_voters, runbook: replace-node.md }
             exp_annotations:
               summary: "c has a problem: two_voters (1)"
               description: "The web UI and `sudo konsulctl doctor` show the hosts, the cause and the next step."
-              runbook_url: http://localhost:8500/ui/runbooks/add-node.md
+              runbook_url: http://localhost:8500/ui/runbooks/replace-node.md
       - eval_time: 8m
         alertname: KonsulClusterSplit
         exp_alerts:
@@ -28,7 +28,7 @@ tests:
             exp_annotations:
               summary: "Former members of c are running as a separate cluster"
               description: "After a forced recovery, both sides may be accepting writes. Send all clients to one side."
-              runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
       - eval_time: 12m
         alertname: KonsulNodeDown
         exp_alerts:

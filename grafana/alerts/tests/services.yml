@@ -141,7 +141,7 @@ tests:
             exp_annotations:
               summary: "50 requests to c for signed tokens had a wrong secret in 10 minutes"
               description: "An application has an outdated secret, or an attacker is guessing secrets. The audit log has the client and address."
-              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/access-denied.md
 
   - name: a node that signs, and one that cannot
     interval: 1m
@@ -157,7 +157,7 @@ tests:
             exp_annotations:
               summary: "n1 of c could not sign 20 tokens in 5 minutes"
               description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
-              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/access-denied.md
 
   - name: keys that are rotated, and keys that are not
     interval: 1m
@@ -174,7 +174,7 @@ tests:
             exp_annotations:
               summary: "The signing keys of c should have been rotated 1d 1h 0m 0s ago"
               description: "The leader waits while the voters' clocks differ by more than a minute."
-              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/access-denied.md
 
   - name: DNS that works, and DNS that fails
     interval: 1m
@@ -192,7 +192,7 @@ tests:
             exp_annotations:
               summary: "n1 of c answers 50% of the DNS queries with an error"
               description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
-              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
 
   - name: recursors that work, one that is down, and a loop
     interval: 1m
@@ -212,12 +212,12 @@ tests:
             exp_annotations:
               summary: "A DNS recursor of n1 in c fails"
               description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
-              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
               summary: "A DNS recursor of n2 in c fails"
               description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
-              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
 
   - name: a night of planned reboots, and one in which a further agent is silent
     interval: 1m

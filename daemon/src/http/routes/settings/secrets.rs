@@ -28,7 +28,7 @@ pub(super) async fn to_stored(
     let Some(ca) = &context.cluster.certificates.ca else {
         return Err(ApiError::conflict(format!(
             "{name} is a secret, and sealing it needs tls.mode = \"required\" on all servers; see the runbook \
-             secure-cluster.md"
+             migrate-to-tls.md"
         )));
     };
     let sealer = SecretSealer::of(ca);

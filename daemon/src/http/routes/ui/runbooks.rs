@@ -12,13 +12,11 @@ const MANUAL_DIR: &str = "/usr/share/doc/konsul";
 
 /// The Markdown of each runbook, by file name.
 pub(super) const MARKDOWN_BY_FILE: &[(&str, &str)] = files!["runbooks":
-    "README.md" "access-denied.md" "add-node.md" "agent-silent.md" "all-hosts-lost.md" "backup-restore.md"
-    "bootstrap.md" "certificates.md" "clock-skew.md" "corrupted-storage.md" "deleted-by-mistake.md" "disk-full.md"
-    "dns-failing.md" "frequent-elections.md" "incident-template.md" "leave-konsul.md" "link-down.md" "local-fault.md"
-    "manual-backup.md" "migrate-from-consul.md" "migrate-to-tls.md" "no-leader.md" "node-down.md" "quorum-at-risk.md" "quorum-loss.md"
-    "remove-node.md" "replace-node.md" "replication-lag.md" "request-errors.md" "restore-drill.md" "rolling-upgrade.md"
-    "second-site.md" "secure-cluster.md" "services-failing.md" "sessions-ending.md" "slow-disk.md" "split-brain.md" "stolen-host.md"
-    "stolen-secret.md" "tokens-refused.md" "update-os.md" "version-skew.md"
+    "README.md" "access-denied.md" "agent-silent.md" "all-hosts-lost.md" "backup-restore.md" "certificates.md"
+    "corrupted-storage.md" "deleted-by-mistake.md" "disk-full.md" "leave-konsul.md" "link-down.md" "local-fault.md"
+    "manual-backup.md" "migrate-from-consul.md" "migrate-to-tls.md" "no-leader.md" "node-down.md" "quorum-loss.md"
+    "replace-node.md" "replication-lag.md" "request-errors.md" "rolling-upgrade.md" "second-site.md" "secure-cluster.md"
+    "services-failing.md" "sessions-ending.md" "stolen-host.md" "update-os.md"
 ];
 
 /// Converts a runbook to a whole page, which uses the files of the web page below `hash`.
