@@ -166,12 +166,12 @@ async fn run_interval_check(task: CheckRunner) {
     let mut has_logged_hindrance = false;
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
-    let mut startup_end = Instant::now();
+    let mut startup_end: Option<Instant> = None;
     loop {
         tokio::select! {
             () = state.wait_for_unit_start() => {
                 next_probe = Instant::now();
-                startup_end = next_probe + STARTUP_TIME_MAX;
+                startup_end = Some(next_probe + STARTUP_TIME_MAX);
             }
             () = state.write_results_until(&resources.host_catalog, next_probe) => {}
             () = state.wait_for_registration() => {
@@ -210,12 +210,10 @@ async fn run_interval_check(task: CheckRunner) {
         has_logged_hindrance = false;
         state.record_attempt(result.status, begun);
         let new_status = counter.record_result(result.status);
-        if new_status.map_or_else(|| state.is_critical(), |status| status == CheckStatus::Critical) {
-            if Instant::now() < startup_end {
-                next_probe = next_probe.min(Instant::now() + STARTUP_PROBE_INTERVAL);
-            }
-        } else {
-            startup_end = Instant::now();
+        let is_critical = new_status.map_or_else(|| state.is_critical(), |status| status == CheckStatus::Critical);
+        startup_end = startup_end.filter(|end| is_critical && Instant::now() < *end);
+        if startup_end.is_some() {
+            next_probe = next_probe.min(Instant::now() + STARTUP_PROBE_INTERVAL);
         }
         if let Some(status) = new_status {
             if let Probe::Unit { .. } = job.probe {
