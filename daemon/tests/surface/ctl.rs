@@ -434,6 +434,8 @@ fn locks(ctl: &Ctl, node: SocketAddr) {
 fn discovery(ctl: &Ctl, node: SocketAddr, name: &str) {
     assert!(ctl.run_ok(node, "services").contains("consul"));
     assert!(ctl.run_ok(node, "nodes").contains(name));
+    assert!(ctl.run_ok(node, &format!("nodes allow {name} web")).starts_with("unchanged"));
+    assert!(ctl.run_failing(node, &format!("nodes withdraw {name} web")).contains("is a server"));
 }
 
 fn autopilot(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {

@@ -259,6 +259,7 @@ fn check_other_routes(node: &Node, leader: &Node) {
                 "/v1/cluster/ca" => &[409],
                 // The request names no node, so nothing changes.
                 "/v1/cluster/leave" | "/v1/cluster/remove" | "/v1/cluster/promote" | "/v1/cluster/demote" => &[404],
+                "/v1/cluster/restart-impact/{node}" => &[404],
                 "/v1/operator/raft/peer" => &[400],
                 "/v1/operator/raft/transfer-leader" => &[500],
                 _ => &[200],
