@@ -125,7 +125,7 @@ export function key(view, key) {
       h(
         'p.quiet',
         {},
-        'The last 10 changes are kept for 30 days. Quick changes by one client are merged. ',
+        'The last 10 changes are kept for 30 days; quick ones may be merged. ',
         hasOld && mayWrite && writes('Clear history…', askFor('forget')),
       ),
       !entry && hasOld && isCovered(key) && cover(view, key),

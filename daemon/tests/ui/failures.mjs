@@ -122,7 +122,8 @@ export class Table {
 /** Each returns the seconds until all views had noticed it. The tabs are on the server n1 and on the agent n4. */
 export const EVENTS = {
   async 'the leader dies'(table) {
-    await table.cluster.ctl(['cluster', 'transfer-leadership', 'n2']);
+    const { leader } = JSON.parse(await table.cluster.ctl(['cluster', 'status', '--json']));
+    if (leader.name !== 'n2') await table.cluster.ctl(['cluster', 'transfer-leadership', 'n2']);
     await table.signal('SIGKILL', 'n2');
     // The others elect a leader, so only the views about health have bad news.
     const headings = { '': /n2/, 'services/': /degraded$/, 'hosts/': /^1 of 4 hosts is unhealthy$/ };
