@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# daemon/docs/links.md and links-reference.md as they are typed, on hosts with the package. `scripts/test datacenters` runs it.
+# daemon/docs/links.md as it is typed, on hosts with the package. `scripts/test datacenters` runs it.
 # dc1 has the servers 1 to 3 and the agent 4. dc2 has the servers 5 to 7 and the agent 8, and is 70 ms away.
 # The tests depend on each other and run in this order.
 
@@ -44,15 +44,15 @@ tell_sites() {
   hosts_tell
 }
 
-# Prints the guide, with the sections of the reference that have commands at the places where the tests need them.
+# Prints the guide, with its sections in the order in which the tests need them.
 guide_with_details() {
   reference_section "Rename a running cluster"
   sed '/^## Remove a link$/,$d' "$REPO/daemon/docs/links.md"
   reference_section "Behind NAT or a load balancer"
-  sed --quiet '/^## Remove a link$/,$p' "$REPO/daemon/docs/links.md"
+  reference_section "Remove a link"
 }
 
-reference_section() { awk -v heading="## $1" '/^## / { is_it = $0 == heading } is_it' "$REPO/daemon/docs/links-reference.md" | grep ''; }
+reference_section() { awk -v heading="## $1" '/^## / { is_it = $0 == heading } is_it' "$REPO/daemon/docs/links.md" | grep ''; }
 
 # Builds the program in the version whose library the tests of clients use.
 build_consul_template() {

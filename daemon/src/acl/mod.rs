@@ -15,6 +15,11 @@
 //! That permission is added to the request, so it applies neither to writes nor across links. A query checks
 //! permissions, and removes the output and the definition of checks, before any filter sees a row. The index of a list
 //! reveals nothing that the client may not read.
+//!
+//! A hidden name or id gets the same response as a missing one, with these exceptions. A client that may write some
+//! services, checks or sessions learns whether an id is in use, and so does a `get` in a transaction for a host that
+//! the client may read. Any client can run a prepared query whose name it knows. A list with readable entries shows
+//! whether others are hidden.
 
 mod guard;
 mod issuers;

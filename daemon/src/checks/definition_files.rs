@@ -1,4 +1,8 @@
 //! Reads the definitions in files, by which the administrator of this host registers services and checks.
+//!
+//! An invalid file is skipped as a whole. A definition that cannot work, such as one with a port in its address or with
+//! a repeated member, is skipped alone, and keeps the form that it has in the catalog. A check whose `service_id` no
+//! service has waits until an application registers that service.
 
 use super::definition::{CheckDefinition, DefinitionFile, DefinitionFileError, InFile, Probe, ServiceDefinition};
 use super::skipped_files::looks_like_definitions;

@@ -2,6 +2,9 @@
 //!
 //! A client may repeat a definition, completely or in part, because that is how it sets the tags of a service with `enable_tag_override` or
 //! the status of a check. A field that it leaves out keeps the value of the file, and a field with another value is refused.
+//!
+//! A request that only repeats the definition succeeds. A deregistration on the host itself lasts until the next
+//! reload, and one through the catalog is accepted only while the host is silent.
 
 use konsul_state::{Check, RegistrationOrigin, Service};
 

@@ -3,6 +3,10 @@
 //!
 //! After a restart, the old process is never heard again. If two processes are heard at the same time, the one that started later runs on
 //! a copy. Each process sends its age, so a new leader does not have to know which one was there first.
+//!
+//! Any agent that starts could be a copy, so it holds back its changes until the servers have ruled that out.
+//! Meanwhile, the new sessions of a copy belong to the original, and a copy with the original's address also writes its
+//! check results.
 
 use crate::clock::Timestamp;
 use std::time::Duration;

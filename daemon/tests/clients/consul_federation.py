@@ -305,7 +305,7 @@ class Federation(unittest.TestCase):
         self.assert_explained(KNOWN_WITHOUT_LEADER)
 
     def test_the_manual_names_each_accepted_difference(self) -> None:
-        rows, phrases = known.rows(known.OWN_PAGE, HEADING), KNOWN | KNOWN_WITHOUT_LEADER
+        rows, phrases = known.rows(HEADING), KNOWN | KNOWN_WITHOUT_LEADER
         self.assertEqual([phrase for phrase in phrases if not any(phrase in row for row in rows)], [])
         self.assertEqual([row for row in rows if not any(phrase in row for phrase in phrases)], [])
 

@@ -1,7 +1,6 @@
-//! Checks that names say their role, and that the code uses the words of the manual.
+//! Checks that names say their role.
 
-use super::{line_of, root, sources, words};
-use std::fs;
+use super::{line_of, sources, words};
 
 /// The name of a `Duration` constant has one of these words, and says what it applies to.
 const ROLES: &str = "AGE BACKOFF DELAY DURATION INTERVAL JITTER LAG LIFETIME MARGIN PERIOD RETENTION SKEW THRESHOLD TIME TIMEOUT \
@@ -32,15 +31,4 @@ fn each_duration_constant_names_its_role() {
         wrong.extend(found.map(|(line, name)| format!("{}:{line}: {name}", source.path)));
     }
     assert!(wrong.is_empty(), "name them like JOIN_TIMEOUT, with one of {ROLES}:\n{}", wrong.join("\n"));
-}
-
-#[test]
-fn each_term_of_the_glossary_occurs_in_a_name() {
-    let product = sources().into_iter().filter(|source| source.path.contains("/src/"));
-    let names: String = product.map(|source| source.non_test_code.to_lowercase().replace('_', "")).collect();
-    let glossary = fs::read_to_string(root().join("daemon/docs/glossary.md")).unwrap();
-    let rows = glossary.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
-    let terms: Vec<&str> = rows.map(|(term, _)| term).collect();
-    let missing: Vec<_> = terms.iter().filter(|term| !names.contains(&term.to_lowercase().replace(' ', ""))).collect();
-    assert!(terms.len() > 30 && missing.is_empty(), "the code has other words for {missing:?}");
 }

@@ -2,6 +2,9 @@
 //!
 //! The host first computes its own reply. If that needs a recursor, a separate task completes it, so no other query waits. Equal questions
 //! share one lookup. That also ends loops: a question that a recursor sends back only waits for the lookup that caused it.
+//!
+//! Responses pass through unchanged, including the AD flag. One that is too large loses its additional and authority
+//! records first, and is then marked as truncated. Equal queries share one lookup, so a loop causes no flood.
 
 mod reply;
 mod servers;

@@ -11,8 +11,8 @@ from frame.cluster import ROOT
 from .compare import ABSENT, Difference
 
 MANUAL = ROOT / "daemon/docs"
-# Each row of this page needs a condition. The other pages also have differences that no generated call meets.
-OWN_PAGE = "compatibility.md"
+# Each row of this section needs a condition. The other sections also have differences that no generated call meets.
+OWN_SECTION = "Differences from Consul"
 # Clients look for these texts.
 MATCHED_ERRORS = (
     "invalid session",
@@ -45,7 +45,7 @@ Condition = Callable[[Difference], object]
 
 @dataclass(frozen=True)
 class Known:
-    page: str
+    section: str
     phrase: str
     matches: Condition
     # Whether the states may differ from now on, which ends the sequence.
@@ -55,24 +55,24 @@ class Known:
 ALL: list[Known] = []
 
 
-def known(phrase: str, page: str = OWN_PAGE, changes_state: bool = False) -> Callable[[Condition], None]:
-    return lambda condition: ALL.append(Known(page, phrase, condition, changes_state))
+def known(phrase: str, section: str = OWN_SECTION, changes_state: bool = False) -> Callable[[Condition], None]:
+    return lambda condition: ALL.append(Known(section, phrase, condition, changes_state))
 
 
 def explanation(difference: Difference) -> Known | None:
     return next((one for one in ALL if one.matches(difference)), None)
 
 
-def rows(page: str, heading: str = "Differences from Consul") -> list[str]:
-    """Returns the rows, or the items, of the section of a page that lists its differences."""
-    section = (MANUAL / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def rows(heading: str) -> list[str]:
+    """Returns the rows, or the items, of a section of the page of differences."""
+    section = (MANUAL / "compatibility.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return re.findall(r"(?m)^(?:\| (?!Consul \||Consul 1.8 \|).*|- .*(?:\n  .*)*)", section)
 
 
 def missing_in_manual() -> list[str]:
     """Returns the phrases that no row has, and the rows that no condition has."""
-    phrases = [f"{one.page}: {one.phrase}" for one in ALL if not any(one.phrase in row for row in rows(one.page))]
-    return phrases + [row for row in rows(OWN_PAGE) if not any(one.phrase in row for one in ALL)]
+    phrases = [f"{one.section}: {one.phrase}" for one in ALL if not any(one.phrase in row for row in rows(one.section))]
+    return phrases + [row for row in rows(OWN_SECTION) if not any(one.phrase in row for one in ALL)]
 
 
 def asks(d: Difference, pattern: str) -> bool:
@@ -159,12 +159,12 @@ def operations(d: Difference) -> list[tuple[str, dict[str, Any]]]:
     return [member for element in d.request.body for member in element.items()] if d.request.path == "txn" else []
 
 
-@known("the output and definitions of checks", page="access-control.md")
+@known("the output and definitions of checks", section="Access control")
 def details_of_checks(d: Difference) -> object:
     return d.request.token == "anonymous" and re.search(r"\.(Output|Definition)\b", d.where) and d.in_konsul in ("", ABSENT)
 
 
-@known("lists of sessions and events", page="access-control.md")
+@known("lists of sessions and events", section="Access control")
 def anonymous_list(d: Difference) -> object:
     return d.request.token == "anonymous" and asks(d, "session/(info|list|node)|event/list") and statuses(d) == (200, 403)
 
@@ -247,7 +247,7 @@ def headers_of_errors(d: Difference) -> object:
     return d.where.startswith("header.x-consul-") and is_refused(d) and not (d.consul.status == 404 and asks(d, "kv/"))
 
 
-@known("Reporting on an unknown check", "checks.md")
+@known("Reporting on an unknown check", "Services and checks")
 def unknown_check(d: Difference) -> object:
     return statuses(d) == (500, 404) and asks(d, "agent/check/(pass|warn|fail|update)/") and "Unknown check" in d.in_consul
 
@@ -261,7 +261,7 @@ def unknown_id(d: Difference) -> object:
     )
 
 
-@known("the id is a name on this host", "checks.md")
+@known("the id is a name on this host", "Services and checks")
 def name_as_id(d: Difference) -> object:
     return statuses(d) == (200, 404) and asks(d, r"agent/\w+/deregister/") and "It is the name of" in d.in_konsul
 
@@ -315,7 +315,7 @@ def order_of_passing(d: Difference) -> object:
     return d.where == "body#order" and asks(d, r"health/service/.*passing=(true|&|$)")
 
 
-@known("no network coordinates", "catalog.md")
+@known("no network coordinates", "Services and checks")
 def near(d: Difference) -> object:
     return d.where == "body#order" and "near=" in d.request.path
 
@@ -350,12 +350,12 @@ def indexes_on_agent(d: Difference) -> object:
 # Keys
 
 
-@known("`LockIndex` never goes back", "locks.md")
+@known("`LockIndex` never goes back", "Locks")
 def lock_index(d: Difference) -> object:
     return d.where.endswith(".LockIndex") and d.in_konsul > d.in_consul
 
 
-@known("sets its `LockIndex` to 0", "locks.md", changes_state=True)
+@known("sets its `LockIndex` to 0", "Locks", changes_state=True)
 def lock_index_reset(d: Difference) -> object:
     if d.where in ("status", "body.Errors#elements") and asks(d, "txn"):
         # The reset has changed the index, which a later operation compares.
@@ -454,7 +454,7 @@ def cas_of_check(d: Difference) -> object:
     )
 
 
-@known("upper and lower case", "catalog.md")
+@known("upper and lower case", "Services and checks")
 def case_on_agent(d: Difference) -> object:
     if d.where.endswith(".Node") and isinstance(d.in_consul, str):
         return d.in_consul.lower() == str(d.in_konsul).lower()
@@ -465,7 +465,7 @@ def case_on_agent(d: Difference) -> object:
     return asks(d, r"agent/health/service/\w+/WEB") and d.consul.status == 404
 
 
-@known("upper and lower case", "catalog.md", changes_state=True)
+@known("upper and lower case", "Services and checks", changes_state=True)
 def case_of_service_id(d: Difference) -> object:
     is_unknown = statuses(d) == (500, 200) and re.search("Unknown service '[Ww]eb' for check", d.in_consul)
     return is_unknown and asks(d, "catalog/register") and ever(d, '"Service(ID)?": "Web"')
@@ -512,13 +512,13 @@ def shortened_key(d: Difference) -> object:
     return is_list and asks(d, "kv/.*separator=") and d.request.token != "root"
 
 
-@known("are all denied", page="access-control.md")
+@known("are all denied", section="Access control")
 def denied_list(d: Difference) -> object:
     is_empty = d.consul.status == 404 or d.consul.body == []
     return asks(d, "kv/") and is_empty and d.konsul.status == 403 and "'key:read' on the prefix" in texts(d)[1]
 
 
-@known("are all denied", page="access-control.md", changes_state=True)
+@known("are all denied", section="Access control", changes_state=True)
 def denied_tree(d: Difference) -> object:
     return asks(d, "txn") and after(d, '"Verb": "get-tree"') and "'key:read' on the prefix" in texts(d)[1]
 
@@ -545,7 +545,7 @@ def hidden_in_txn(d: Difference) -> object:
     return is_read and (statuses(d) == (409, 200) or d.where.endswith("#elements") and len(d.in_konsul) < len(d.in_consul))
 
 
-@known("only its creator", page="access-control.md", changes_state=True)
+@known("only its creator", section="Access control", changes_state=True)
 def session_of_other(d: Difference) -> object:
     return asks(d, "session/destroy/") and statuses(d) == (200, 403) and re.search("can end it|'key:write'", texts(d)[1])
 

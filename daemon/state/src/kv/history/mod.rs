@@ -7,6 +7,9 @@
 //! which only the first and the last change are kept. So a heartbeat has two rows, and the value before the last write can still be
 //! restored. (Before cluster version 8, only the first change is kept.) Second, each further row spends units, which are saved over time
 //! ([`crate::history_state`]). Both rules use the times in the log, so every node keeps the same changes.
+//!
+//! A restore keeps the history, without the values that it replaces. The deletion of a prefix keeps all of its values
+//! or none. A value over 4 KiB counts as several changes against the rate, and a merged write does not count.
 
 mod forget;
 mod read;
