@@ -171,6 +171,17 @@ impl BackupConf {
         self
     }
 
+    /// Returns the variables that stored settings replace.
+    fn cluster_variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.variables().filter(|(name, value)| is_cluster_variable(name) && !SERVICE_DEFAULTS.contains(&(name, value)))
+    }
+
+    /// Returns a hash of those variables, or an empty text if there are none.
+    pub(crate) fn fingerprint(&self) -> String {
+        let lines: Vec<String> = self.cluster_variables().map(|(name, value)| format!("{name}={value}")).collect();
+        if lines.is_empty() { String::new() } else { short_hash(&lines.join("\n"), 32) }
+    }
+
     /// Words a message about variables for the operator, who knows the stored settings by other names.
     pub(crate) fn with_setting_names(&self, text: &str) -> String {
         if self.is_stored { stored::with_setting_names(text) } else { text.to_owned() }

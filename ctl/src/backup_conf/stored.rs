@@ -3,9 +3,8 @@
 use super::{
     BackupConf, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OPTIONS, ENV_BACKUP_OWN_COPY,
     ENV_BACKUP_TO, ENV_NOTIFY_AFTER, ENV_NOTIFY_FORMAT, ENV_NOTIFY_RUNBOOK_HOST, ENV_NOTIFY_TO, ENV_VERIFY_OPTIONS,
-    SERVICE_DEFAULTS, proxy_variable_position, s3_config_key,
+    proxy_variable_position, s3_config_key,
 };
-use crate::format::checksum::short_hash;
 use anyhow::{Context as _, ensure};
 use konsul_api::settings::{self, HostSettings, KEEP_ALL, SettingValues};
 use object_store::aws::AmazonS3ConfigKey;
@@ -82,17 +81,6 @@ pub(super) fn with_setting_names(text: &str) -> String {
 }
 
 impl BackupConf {
-    /// Returns the variables that stored settings replace.
-    fn cluster_variables(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.variables().filter(|(name, value)| is_cluster_variable(name) && !SERVICE_DEFAULTS.contains(&(name, value)))
-    }
-
-    /// Returns a hash of those variables, or an empty text if there are none.
-    pub(crate) fn fingerprint(&self) -> String {
-        let lines: Vec<String> = self.cluster_variables().map(|(name, value)| format!("{name}={value}")).collect();
-        if lines.is_empty() { String::new() } else { short_hash(&lines.join("\n"), 32) }
-    }
-
     /// Returns the settings that have the same effect as these variables.
     pub(crate) fn to_settings(&self) -> anyhow::Result<SettingValues> {
         let mut rest: BTreeMap<&str, &str> = self.cluster_variables().collect();

@@ -10,7 +10,7 @@ use crate::http::route::{ErrorFormat, Handler, Method, ReadParamSupport, Require
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, link, migration,
     operator, overview, prepared_query, probes, problems, prometheus, reboot, restart_impact, session, settings,
-    snapshot, status, txn, ui,
+    snapshot, status, txn, ui, upgrade,
 };
 use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
@@ -49,7 +49,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     link::ROUTES,
     link::internal::ROUTES,
     cluster::sessions::ROUTES,
-    cluster::upgrade::ROUTES,
+    upgrade::ROUTES,
     cluster::ca::ROUTES,
     cluster::init_or_join::ROUTES,
     cluster::membership::ROUTES,

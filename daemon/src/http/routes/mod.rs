@@ -27,3 +27,4 @@ pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod txn;
 pub(super) mod ui;
+pub(super) mod upgrade;

@@ -10,7 +10,6 @@ mod invite;
 pub(crate) mod join_token;
 pub(crate) mod membership;
 pub(crate) mod sessions;
-pub(crate) mod upgrade;
 
 use crate::cluster::replaced_servers::ReplacedServers;
 use crate::go_format::object::{self, FieldVisitor, Object};
