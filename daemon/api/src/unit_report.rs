@@ -2,7 +2,7 @@
 //! into its output in the catalog. Both are texts, so a report is a text for people, followed by its values:
 //!
 //! ```text
-//! TEXT [state=WORD unit=NAME key=KEY cause=REST]
+//! TEXT [state=WORD unit=NAME key=KEY new-key=KEY cause=REST]
 //! ```
 //!
 //! All but `state` are optional. Only this module reads that.
@@ -109,6 +109,9 @@ pub struct UnitReport<'t> {
     pub unit: &'t str,
     /// The key that a holder has locked or would lock, as a [`key_word`]; empty: unknown, or it can take no lock.
     pub key: &'t str,
+    /// The newest key of a holder that locks several. `key` is the oldest one then, because a holder of 1.1.0 takes no lock while
+    /// another host reports a different `key`.
+    pub new_key: &'t str,
     /// Why a holder has failed; empty: the text says it.
     pub cause: &'t str,
 }
@@ -116,7 +119,14 @@ pub struct UnitReport<'t> {
 impl<'t> UnitReport<'t> {
     /// Creates a report with no other value than its state.
     pub fn new(state: UnitState, text: &'t str) -> UnitReport<'t> {
-        UnitReport { text, state, unit: "", key: "", cause: "" }
+        UnitReport { text, state, unit: "", key: "", new_key: "", cause: "" }
+    }
+
+    /// Returns the line of this report for a holder that locks these keys, of which the newest is last.
+    pub fn to_line_with_keys(self, keys: &[String]) -> String {
+        let key = keys.first().map(|key| key_word(key)).unwrap_or_default();
+        let new_key = keys.iter().skip(1).next_back().map(|key| key_word(key)).unwrap_or_default();
+        UnitReport { key: &key, new_key: &new_key, ..self }.to_string()
     }
 
     /// Parses `TEXT [state=WORD unit=UNIT key=KEY cause=CAUSE]`, in which the fields after the state are optional. Returns
@@ -128,7 +138,7 @@ impl<'t> UnitReport<'t> {
         let word = values.next()?;
         let state = UnitState::ALL.into_iter().find(|state| state.word() == word)?;
         let named = |name| values.clone().find_map(|value| value.strip_prefix(name)).unwrap_or_default();
-        Some(UnitReport { text, state, unit: named("unit="), key: named("key="), cause })
+        Some(UnitReport { text, state, unit: named("unit="), key: named("key="), new_key: named("new-key="), cause })
     }
 }
 
@@ -140,6 +150,9 @@ impl fmt::Display for UnitReport<'_> {
         }
         if !self.key.is_empty() {
             write!(f, " key={}", self.key)?;
+        }
+        if !self.new_key.is_empty() {
+            write!(f, " new-key={}", self.new_key)?;
         }
         if !self.cause.is_empty() {
             // A cause may quote the report of another unit.
@@ -165,6 +178,10 @@ mod tests {
         for (line, report) in [
             ("text [state=active unit=a.service]", of_unit(UnitState::Active)),
             ("text [state=active unit=a.service key=a/b]", UnitReport { key: "a/b", ..of_unit(UnitState::Active) }),
+            (
+                "text [state=active unit=a.service key=a new-key=b]",
+                UnitReport { key: "a", new_key: "b", ..of_unit(UnitState::Active) },
+            ),
             ("text [state=standby unit=a.service]", of_unit(UnitState::Standby)),
             ("text [state=failed unit=a.service]", of_unit(UnitState::Failed)),
             ("text [state=unguarded unit=a.service]", of_unit(UnitState::Unguarded)),

@@ -13,7 +13,7 @@
 
 use super::{
     lease::{Lease, Uptime},
-    session::LockLoss,
+    session::{HeldLock, LockLoss},
     systemctl::{POLL_INTERVAL, Service, ServiceState, StartMode},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     output::Output,
 };
 use anyhow::Context as _;
-use konsul_api::unit_report::{UnitReport, UnitState, key_word};
+use konsul_api::unit_report::{UnitReport, UnitState};
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 use std::{cell::Cell, env, fs, future::pending, io, os::unix::fs::symlink, path::PathBuf, time::Duration};
@@ -202,7 +202,7 @@ impl HolderUnit {
     /// Allows the service to start, and starts it. Returns the result of [`Service::start`].
     pub(super) async fn start(
         &self,
-        key: &str,
+        held: &HeldLock,
         environment: &[(&str, String)],
         mode: StartMode,
     ) -> anyhow::Result<bool> {
@@ -210,8 +210,9 @@ impl HolderUnit {
         let lines: String = environment.iter().map(|(variable, value)| format!("{variable}={value}\n")).collect();
         self.write(ENVIRONMENT_FILE, &lines)?;
         self.write_deadline(HELD_FILE)?;
-        let text = format!("holds the lock on {key}");
-        let status = UnitReport { key: &key_word(key), ..UnitReport::new(UnitState::Active, &text) }.to_string();
+        let text = format!("holds the lock on {}", held.key);
+        let keys: Vec<String> = held.former_keys.iter().chain([&held.key]).cloned().collect();
+        let status = UnitReport::new(UnitState::Active, &text).to_line_with_keys(&keys);
         own_unit::report(&status, false)?;
         self.service.output.note(&format!("{text}; {} is started", self.service.name));
         let has_started = self.service.start(mode).await?;

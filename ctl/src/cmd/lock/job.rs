@@ -220,7 +220,7 @@ async fn run_service(
 /// Returns the exit code of the service.
 async fn start_and_wait(unit: &HolderUnit, session: &Session<'_>, held: &HeldLock) -> anyhow::Result<u8> {
     let service = unit.service();
-    let has_started = unit.start(&held.key, &environment(session, held), StartMode::Wait).await?;
+    let has_started = unit.start(held, &environment(session, held), StartMode::Wait).await?;
     loop {
         let state = service.state().await;
         if state.has_ended() {

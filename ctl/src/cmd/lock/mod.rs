@@ -25,7 +25,7 @@ use lease::TTL_MIN;
 use std::{ffi::OsString, time::Duration};
 
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-const GRACE_DEFAULT: Duration = Duration::from_secs(30);
+const GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(30);
 
 /// `konsulctl lock`.
 #[derive(Debug, clap::Args)]
@@ -114,7 +114,7 @@ impl LockArgs {
     }
 
     fn grace(&self) -> Duration {
-        self.failover_after.unwrap_or(GRACE_DEFAULT)
+        self.failover_after.unwrap_or(GRACE_PERIOD_DEFAULT)
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     let holder = HolderUnit::open(unit, PendingStart::Keep, context.output).await?;
     let keys = Keys::read(&holder.service().name, context.output)?;
     let standby = Standby { args, holder, status: Status::new(context.output), control: Mutex::new(()) };
-    standby.status.show(&Readiness::Ready, "", "");
+    standby.status.show(&Readiness::Ready, &[], "");
     let attend = async { tokio::join!(standby.holder.serve_watchdog(), standby.stand_by()).0 };
     tokio::select! {
         () = Box::pin(standby.run_through_outages(keys, &mut stop, context)) => Ok(Exit::Done),
@@ -99,7 +99,7 @@ impl Standby<'_> {
                 context.output.warn(&format!("{error:#}; trying again"));
             } else {
                 let cause = format!("{} cannot get its lock: {error:#}", self.holder.name());
-                self.status.show(&Readiness::Unable(cause), keys.current().unwrap_or_default(), "");
+                self.status.show(&Readiness::Unable(cause), keys.all(), "");
             }
             if timeout(waiting::POLL_INTERVAL, stop.recv()).await.is_ok() {
                 return;
@@ -123,11 +123,13 @@ impl Standby<'_> {
             session = Session::open_or_continue(name, lease, inherited, context) => session?,
             () = stop.recv() => return Ok(Ending::Stopped),
         };
-        let (holder, status, progress) = (&self.holder, &self.status, Progress::default());
         let acquire = async {
             let is_covered = session.has_lease_rule() || lease.stops_within() <= LOCK_DELAY_MAX;
             ensure!(is_covered, "this --ttl needs cluster version 8; run `konsulctl upgrade finalize`");
-            Waiter { holder, status, keys, memory, session: &session, context, progress }.acquire().await
+            let Standby { holder, status, .. } = self;
+            Waiter { holder, status, keys, memory, session: &session, context, progress: Progress::default() }
+                .acquire()
+                .await
         };
         let taken = tokio::select! {
             why = session.keep_alive() => Err(SessionLost(why).into()),
@@ -174,7 +176,7 @@ impl Standby<'_> {
             return Ok(ending);
         }
         let record = runner.into_record(now_ms());
-        self.status.show(&readiness_by_record(&record, host), &held.key, "");
+        self.status.show(&readiness_by_record(&record, host), keys.all(), "");
         let value = record.to_value();
         let mut release = Box::pin(session.release(held, &value));
         // The release waits through an outage, which then costs only its own length.

@@ -94,7 +94,7 @@ impl Pair {
                 return Successor::Ready;
             }
             // A holder that cannot take the lock at all reports no key.
-            let contends = state == InstanceState::FailedStandby && reported_key(instance).is_some();
+            let contends = state == InstanceState::FailedStandby && !reported_keys(instance).is_empty();
             if contends { Successor::Doubtful } else { Successor::None }
         };
         self.others.iter().map(of_instance).max().unwrap_or(Successor::None)
@@ -116,13 +116,19 @@ pub(super) async fn instances(service: &str, client: &Client) -> anyhow::Result<
     Ok(client.get(Path::of_object("/v1/health/service/", service)).await?)
 }
 
-pub(super) fn reports_one_of(instance: &Instance, keys: &[String]) -> bool {
-    reported_key(instance).is_some_and(|reported| keys.iter().any(|key| key_word(key) == reported))
+pub(super) fn reports_as_newest(instance: &Instance, key: &str) -> bool {
+    reported_keys(instance).last() == Some(&key_word(key).as_str())
 }
 
-fn reported_key(instance: &Instance) -> Option<&str> {
-    let report = UnitReport::parse(&instance.holder_check()?.output)?;
-    Some(report.key).filter(|key| !key.is_empty())
+fn reports_one_of(instance: &Instance, keys: &[String]) -> bool {
+    let reported = reported_keys(instance);
+    keys.iter().any(|key| reported.contains(&key_word(key).as_str()))
+}
+
+/// Returns the oldest and the newest key of the holder of an instance, or its only one.
+fn reported_keys(instance: &Instance) -> Vec<&str> {
+    let report = instance.holder_check().and_then(|check| UnitReport::parse(&check.output));
+    report.into_iter().flat_map(|report| [report.key, report.new_key]).filter(|key| !key.is_empty()).collect()
 }
 
 fn may_run(instance: &Instance) -> bool {
@@ -167,6 +173,8 @@ mod tests {
         for (checks, expected) in [
             (vec![holder("active key=new")], false),
             (vec![holder("active key=former")], false),
+            (vec![holder("active key=former new-key=other")], false),
+            (vec![holder("active key=other new-key=new")], false),
             (vec![holder("active key=other")], true),
             (vec![holder("standby key=other")], false),
             (vec![holder("stopped"), check("passing", "disk")], false),

@@ -86,7 +86,7 @@ pub(super) enum Lock {
     /// No host has held it for this time.
     Free { free_for: Duration, runs_elsewhere: bool },
     /// This host holds it.
-    Held { run: Run, unit: UnitPhase, successor: Successor, limits: Limits },
+    Held { run: Run, unit: UnitPhase, limits: Limits },
 }
 
 /// All that a decision depends on.
@@ -96,6 +96,7 @@ pub(super) struct Facts<'f> {
     /// The value of the lock, or the one that this host found when it took the lock.
     pub(super) record: &'f Record,
     pub(super) health: Health,
+    pub(super) successor: Successor,
     pub(super) lock: Lock,
 }
 
@@ -120,13 +121,13 @@ pub(super) fn decide(facts: &Facts<'_>) -> Decision {
                 if free_for >= wait_for_others(facts) { Decision::Take } else { Decision::Stay }
             }
         },
-        Lock::Held { run, unit, successor, limits } => {
+        Lock::Held { run, unit, limits } => {
             let is_grace_over = run.failing_since.is_some_and(|since| run.age - since >= limits.grace);
             let start_timeout = doubled(limits.start_timeout, facts.record.failed_starts(facts.host));
             let is_overdue = is_grace_over && (run.has_passed || run.age >= start_timeout);
             match facts.health {
-                Health::Maintenance if successor != Successor::None => Decision::Move,
-                Health::HostCritical if is_overdue && successor == Successor::Ready => Decision::Move,
+                Health::Maintenance if facts.successor != Successor::None => Decision::Move,
+                Health::HostCritical if is_overdue && facts.successor == Successor::Ready => Decision::Move,
                 Health::Critical if is_overdue => Decision::Fail,
                 Health::Unknown if is_overdue && unit == UnitPhase::Queued => Decision::Fail,
                 Health::Unknown
@@ -144,7 +145,8 @@ pub(super) fn decide(facts: &Facts<'_>) -> Decision {
 fn wait_for_others(facts: &Facts<'_>) -> Duration {
     let doubt = if facts.health == Health::Passing { Duration::ZERO } else { PRECEDENCE_TIME };
     let Some((older_count, failure)) = facts.record.failure_of(facts.host) else { return doubt };
-    let place = u32::try_from(older_count + 1).unwrap_or(u32::MAX);
+    let is_alone = facts.health == Health::Passing && facts.successor == Successor::None;
+    let place = if is_alone { 0 } else { u32::try_from(older_count + 1).unwrap_or(u32::MAX) };
     let backoff = failure.failed_starts.checked_sub(1).map_or(Duration::ZERO, |count| doubled(BACKOFF_MIN, count));
     doubt + PRECEDENCE_TIME.saturating_mul(place) + backoff
 }

@@ -48,8 +48,16 @@ pub(super) struct Runner<'r> {
 
 impl<'r> Runner<'r> {
     pub(super) fn new(holder: &'r HolderUnit, taken: &'r Taken, grace: Duration, context: &'r Context) -> Runner<'r> {
-        let (run, unit, failure) = (Cell::default(), Cell::new(UnitPhase::Queued), Cell::default());
-        Runner { holder, taken, grace, context, locked_at: Instant::now(), run, unit, failure }
+        Runner {
+            holder,
+            taken,
+            grace,
+            context,
+            locked_at: Instant::now(),
+            run: Cell::default(),
+            unit: Cell::new(UnitPhase::Queued),
+            failure: Cell::default(),
+        }
     }
 
     /// Returns the value for the release.
@@ -111,16 +119,23 @@ impl<'r> Runner<'r> {
             // The admin socket may have been missing at the start.
             let context = &Context::new(self.context.client.recreate(), self.context.output);
             let pair = Pair::read(self.holder.name(), &context.client).await.unwrap_or_default();
-            let (unit, health) = (self.unit.get(), pair.health());
+            let unit = self.unit.get();
+            let health = pair.health();
             let mut run = self.run.get();
             run.observe(self.locked_at.elapsed(), unit, health);
             self.run.set(run);
-            let lock = Lock::Held { run, unit, successor: pair.successor(), limits };
+            let lock = Lock::Held { run, unit, limits };
             let cause = || match pair.describe_failure() {
                 Some(cause) if unit != UnitPhase::Queued || health == Health::Maintenance => cause,
                 Some(_) | None => format!("{} has waited too long for another unit", service.name),
             };
-            match decide(&Facts { host: &self.taken.host, record: &self.taken.found, health, lock }) {
+            match decide(&Facts {
+                host: &self.taken.host,
+                record: &self.taken.found,
+                health,
+                successor: pair.successor(),
+                lock,
+            }) {
                 Decision::Fail => self.fail(cause()),
                 Decision::Move => context.output.note(&format!("{}; another host takes over", cause())),
                 Decision::Stay | Decision::Take => {
@@ -138,7 +153,7 @@ impl<'r> Runner<'r> {
         let held = &self.taken.held;
         let service = self.holder.service();
         // The service waits until its holder is ready. Its start is requested before that, because an earlier request has skipped its socket.
-        let has_started = self.holder.start(&held.key, &environment(session, held), StartMode::RequestOnly).await?;
+        let has_started = self.holder.start(held, &environment(session, held), StartMode::RequestOnly).await?;
         let mut had_processes = false;
         loop {
             let state = service.state().await;

@@ -3,7 +3,7 @@
 use crate::{host::own_unit, output::Output};
 use konsul_api::{
     text::escape_single_line,
-    unit_report::{STANDBY_TEXT, UnitReport, UnitState, key_word},
+    unit_report::{STANDBY_TEXT, UnitReport, UnitState},
 };
 use std::cell::RefCell;
 
@@ -30,23 +30,25 @@ impl Status {
         Status { shown: RefCell::default(), output }
     }
 
-    /// Sends a new line to systemd and to the journal. `key` and `holder` are empty if they are unknown.
-    pub(super) fn show(&self, readiness: &Readiness, key: &str, holder: &str) {
+    /// Sends a new line to systemd and to the journal. `keys` and `holder` are empty if they are unknown.
+    pub(super) fn show(&self, readiness: &Readiness, keys: &[String], holder: &str) {
         let mut text = STANDBY_TEXT.to_owned();
-        if !key.is_empty() {
+        if let Some(key) = keys.last() {
             text += &format!(" on {key}");
         }
         if !holder.is_empty() {
             text += &format!(", held by {holder}");
         }
-        let key = &key_word(key);
         let line = match readiness {
-            Readiness::Ready => UnitReport { key, ..UnitReport::new(UnitState::Standby, &text) },
-            Readiness::Doubtful(cause) => UnitReport { key, cause, ..UnitReport::new(UnitState::Failed, &text) },
-            Readiness::Unable(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) },
-            Readiness::Unguarded(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Unguarded, &text) },
-        }
-        .to_string();
+            Readiness::Ready => UnitReport::new(UnitState::Standby, &text).to_line_with_keys(keys),
+            Readiness::Doubtful(cause) => {
+                UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) }.to_line_with_keys(keys)
+            }
+            Readiness::Unable(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) }.to_string(),
+            Readiness::Unguarded(cause) => {
+                UnitReport { cause, ..UnitReport::new(UnitState::Unguarded, &text) }.to_string()
+            }
+        };
         if line == *self.shown.borrow() {
             return;
         }

@@ -127,7 +127,7 @@ impl Waiter<'_> {
         self.follow_service(&pair).await?;
         let Some(key) = self.keys.current().map(str::to_owned) else {
             if !pair.is_pending {
-                self.status.show(&Readiness::Unable(self.describe_missing_service()), "", "");
+                self.status.show(&Readiness::Unable(self.describe_missing_service()), &[], "");
             }
             return Ok(Next::After(if pair.is_pending { RETRY_DELAY } else { POLL_INTERVAL }));
         };
@@ -149,7 +149,7 @@ impl Waiter<'_> {
             if is_own {
                 self.session.release_keys(self.keys.all(), &record.to_value()).await;
             }
-            self.status.show(&readiness, &key, &describe_holder(entry));
+            self.status.show(&readiness, self.keys.all(), &describe_holder(entry));
             let is_settled = matches!(readiness, Readiness::Ready | Readiness::Doubtful(_)) && !pair.is_pending;
             let is_current_key = entry.key == key;
             return Ok(match (is_settled, is_current_key) {
@@ -160,7 +160,13 @@ impl Waiter<'_> {
         }
         let unguarded_host = self.unguarded_host(&pair);
         let lock = Lock::Free { free_for: self.free_for(&entries), runs_elsewhere: unguarded_host.is_some() };
-        let decision = decide(&Facts { host: &host, record: &record, health: pair.health_as_standby(), lock });
+        let decision = decide(&Facts {
+            host: &host,
+            record: &record,
+            health: pair.health_as_standby(),
+            successor: pair.successor(),
+            lock,
+        });
         let may_take = (is_own || decision == Decision::Take) && self.holder.service().require_loaded().await.is_ok();
         if may_take && let Some(taken) = Box::pin(self.take(&entries, host, record)).await? {
             return Ok(Next::Run(taken));
@@ -171,7 +177,7 @@ impl Waiter<'_> {
             )),
             (readiness, _) => readiness,
         };
-        self.status.show(&readiness, &key, "");
+        self.status.show(&readiness, self.keys.all(), "");
         Ok(Next::After(RETRY_DELAY))
     }
 
@@ -274,7 +280,8 @@ impl Waiter<'_> {
 
     /// Locks all keys in one transaction, unless one of them has changed since it was read.
     async fn take(&mut self, entries: &Entries, host: String, mut found: Record) -> anyhow::Result<Option<Taken>> {
-        let (key, former_keys) = (self.keys.current().unwrap_or_default().to_owned(), self.keys.former().to_vec());
+        let key = self.keys.current().unwrap_or_default().to_owned();
+        let former_keys = self.keys.former().to_vec();
         let locks: Vec<_> =
             entries.all.iter().map(|(key, entry)| (key.as_str(), Expected::Unchanged(entry.as_ref()))).collect();
         let mut value = found.held_by(&host).to_value();
@@ -328,9 +335,10 @@ pub(super) async fn forget_former_keys(
     session: &Session<'_>,
     context: &Context,
 ) -> anyhow::Result<()> {
-    let (Some(own), Some(current)) = (&pair.own, keys.current()) else { return Ok(()) };
+    let Some(own) = &pair.own else { return Ok(()) };
+    let Some(current) = keys.current() else { return Ok(()) };
     let current = [current.to_owned()];
-    let has_moved = |instance: &_| pair::reports_one_of(instance, &current);
+    let has_moved = |instance: &_| pair::reports_as_newest(instance, &current[0]);
     let is_due = !keys.former().is_empty() && session.has_lease_rule() && current[0] == key_of(&own.service_name);
     // A host that sees no other one cannot tell whether those have registered the service yet.
     if !is_due || pair.others.is_empty() || !pair.others.iter().all(has_moved) {
