@@ -58,7 +58,7 @@ page_file() { page_files "^$1\$" | cut --delimiter=' ' --fields=2- | grep .; }
 # Sets up ttl on host $1 with the files of the page, and the token in $HOSTS_DIR/ttl.token.
 add_by_hand() {
   local names='s/\bweb\b/ttl/g; s/8080/8085/g' check
-  check=$(grep --only-matching 'check { name = "unit"[^`]*' "${PAGE_OF_RECIPES%.md}-reference.md")
+  check=$(grep --only-matching 'check { name = "unit"[^`]*' "${PAGE_OF_RECIPES%/*}/units.md")
   { echo "$check" && page_file /etc/konsul/services.d/web.hcl | sed '1,/^}/d'; } | sed "$names" | put_file "$1" /etc/konsul/services.d/ttl.hcl
   { page_file /etc/konsul/watch-web.conf && echo KONSUL_HTTP_TOKEN_FILE=/etc/konsul/web.token; } | sed "$names" |
     put_file "$1" /etc/konsul/watch-ttl.conf

@@ -5,6 +5,10 @@
 //! one there. Until then, a server looks for its own backups. It also looks for those of another server if only one of the two has the
 //! directory on a local disk, because that is how a forgotten mount looks. Two local disks are never shared, even if one has a copy of the
 //! other's backup.
+//!
+//! A share that no server has ever mounted looks like local disks, and so do different exports. A drill that has saved
+//! to production's destination has the newer epoch, so a later restore may choose its files if production saved nothing
+//! after the drill began.
 
 use super::{
     destination::{

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const REFERENCE: &str = "/usr/share/doc/konsul/daemon/docs/applications-reference.md";
+const REFERENCE: &str = "/usr/share/doc/konsul/daemon/docs/units.md";
 /// How long a grant that has just been made, or an application that has just been started, may need.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,6 +6,23 @@
 //!
 //! An archive contains exactly the state. The keys of the cluster's CA are in the state only in sealed form, and so they are in the
 //! archive.
+//!
+//! A restore into a running cluster takes these steps:
+//!
+//! 1. It verifies the archive, and asks the voters whether it fits. A dry run ends here.
+//! 2. For the archive of another cluster, the log continues at a higher index, so that no index goes back.
+//! 3. It stages the keys through the log, in a second table. A step without a confirmation is repeated, which does no
+//!    harm.
+//! 4. It writes access control, registrations and tenants, as far as `coverage` says so. Nothing has changed before
+//!    this step.
+//! 5. One entry ends the sessions that hold keys, and switches the two tables. Its index becomes the modify index of
+//!    every key.
+//! 6. The leader deletes the former keys through the log, in small pieces.
+//!
+//! If the switch is not confirmed in time, the server proposes an abort, and whichever of the two is first in the log
+//! decides. Keys that exist only while a session holds them are left out, because nothing would ever delete them.
+//! Restoring access control needs an administrator, because any client could otherwise take over a new cluster with an
+//! archive whose token it knows.
 
 mod access;
 mod acl_objects;

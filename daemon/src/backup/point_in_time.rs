@@ -7,6 +7,10 @@
 //! Entries have the time of a leader's clock, which may be wrong. Their cluster clock never goes back, so it shows which entries were
 //! accepted later than their leader's clock says. A point in time in between is refused. The exception is a clock that was far behind and
 //! then returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
+//!
+//! Each entry has the time of its leader's clock, which may be wrong. Differences of up to 3 s between leaders are
+//! ignored, and the times between two entries that are further out of order are refused. The files of a single host
+//! cannot reveal that its clock was wrong.
 
 use konsul_api::{archive::LOG_END_MESSAGE_PREFIX, time::rfc3339};
 use konsul_state::CommandTimes;

@@ -2,6 +2,16 @@
 //!
 //! The stopped survivor writes the description to a file. At its start it copies the file into a record of the replicated state, so that
 //! every later leader has it.
+//!
+//! `konsulctl recover run` starts a new epoch before it makes the survivor the only voter, so an interruption never
+//! leaves a single voter in the old one. The log then continues a million entries further, because clients may have
+//! seen higher indexes. Two simultaneous runs need no lock: each stops its own node before it asks the other members
+//! for the last time, so at least one finds a silent member and refuses.
+//!
+//! Nodes of different epochs exchange only the refusal. A node that meets a newer epoch stops for good, and a restarted
+//! voter asks all members before it campaigns. If the old majority cannot reach the survivor, it may acknowledge
+//! writes, but the two histories never meet. For 30 days, the leader probes the excluded members, and reports a second
+//! cluster.
 
 use crate::durable::{self, DurableError};
 use crate::raft::{Consensus, ProposeError};

@@ -5,7 +5,7 @@ use crate::{format::shell, host::program};
 use std::{fs, path::Path};
 
 const CHECK_NAME: &str = "units under a lock";
-const PAGE: &str = "/usr/share/doc/konsul/daemon/docs/applications-reference.md";
+const PAGE: &str = "/usr/share/doc/konsul/daemon/docs/units.md";
 const PROPERTIES: &str = "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,ExecReload,ExecStop,ExecStopPost,\
      Unit,Requires,Wants,BindsTo,DropInPaths,TimersCalendar,ActiveState";
 /// The beginning of the unit that the drop-in for jobs lets a timer start.
