@@ -50,6 +50,7 @@ mod rows;
 mod scan;
 mod schema;
 mod session;
+mod session_record;
 mod split_group;
 mod store;
 mod stream_hash;
@@ -112,7 +113,8 @@ pub use restore::{ActiveRestore, EndSessionsAndRestore, Restore, StagedEntry, St
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::{KEY_BYTES_MAX, TableName};
-pub use session::{ExpireSessions, LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator, SessionWrite};
+pub use session::{ExpireSessions, SessionWrite};
+pub use session_record::{LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
 pub use stream_hash::StreamHash;

@@ -6,9 +6,8 @@
 
 use crate::changes::SessionEndReason;
 use crate::codec::{DecodeError, Reader};
-use crate::kv::{self, EntryHead};
-use crate::schema::{LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS};
-use crate::session::{LOCK_DELAY_DEFAULT_NS, Session};
+use crate::schema::{LOCK_DELAYS, LOCK_DELAYS_BY_END, SESSIONS};
+use crate::session_record::{LOCK_DELAY_DEFAULT_NS, Session};
 use crate::version::{self, VERSION_OF_LINKS, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{StateError, View, rows};
@@ -128,35 +127,19 @@ pub(crate) fn extend_for_restore(w: &mut Writes<'_>) -> Result<(), StateError> {
     running.into_iter().try_for_each(|(key, left_ms)| Delay::lock_delay(left_ms * factor).start(w, &key))
 }
 
-/// Blocks a key that is deleted while a session holds it. Other kinds of clients delete their own key in place of a release, and
+/// Blocks a key that is deleted while the session `id` holds it. Other kinds of clients delete their own key in place of a release, and
 /// expect it to be free at once.
-pub(crate) fn block_deleted_key(w: &mut Writes<'_>, key: &[u8], head: &EntryHead) -> Result<(), StateError> {
-    let Some(id) = head.session else { return Ok(()) };
+pub(crate) fn block_deleted_key(w: &mut Writes<'_>, key: &[u8], id: [u8; 16], flags: u64) -> Result<(), StateError> {
     if version::current(w)? < VERSION_OF_SAFE_DEFAULTS {
         return Ok(());
     }
     // A session that deletes its keys at its end is already gone.
     let Some(session) = rows::get::<Session<'_>>(&w.tables, &w.txn, SESSIONS, &id)? else { return Ok(()) };
-    if !session.value.is_lease && head.flags != CONSUL_LOCK_FLAGS {
+    if !session.value.is_lease && flags != CONSUL_LOCK_FLAGS {
         return Ok(());
     }
     let block = Delay::block(&session.value);
     block.start(w, key)
-}
-
-/// Does the same for each key under a prefix, before the tree is deleted.
-pub(crate) fn block_deleted_tree(w: &mut Writes<'_>, prefix: &[u8]) -> Result<(), StateError> {
-    let mut held = Vec::new();
-    // Every locked key has a lock index, and most keys have none.
-    for record in w.tables.at(LOCK_INDEXES).scan_prefix(&w.txn, prefix)? {
-        let (key, _) = record?;
-        if let Some((head, _)) = kv::get(&w.tables, &w.txn, key)?
-            && head.session.is_some()
-        {
-            held.push((key.to_vec(), head));
-        }
-    }
-    held.iter().try_for_each(|(key, head)| block_deleted_key(w, key, head))
 }
 
 /// Lifts the block of a key, if this session is its former holder.

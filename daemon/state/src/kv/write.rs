@@ -6,7 +6,7 @@ use super::tombstone;
 use crate::checksum::Checksum;
 use crate::fields::variants;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
-use crate::schema::{KEYS_BY_SESSION, KV, TOMBSTONES};
+use crate::schema::{KEYS_BY_SESSION, KV, LOCK_INDEXES, TOMBSTONES};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError, lock_delay};
 
@@ -227,11 +227,26 @@ fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -
     history::record_change(w, index, key, ended, ChangeKind::Deleted)?;
     if let Some(session) = head.session {
         w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
-        lock_delay::block_deleted_key(w, key, &head)?;
+        lock_delay::block_deleted_key(w, key, session, head.flags)?;
     }
     w.changes.keys.push(key.into());
     tombstone::insert(w, index, key)?;
     Ok(WriteEffect::DeletedOrAbsent)
+}
+
+/// Blocks the held keys of a tree that is about to be deleted.
+fn block_held_keys(w: &mut Writes<'_>, prefix: &[u8]) -> Result<(), StateError> {
+    let mut held = Vec::new();
+    // Every locked key has a lock index, and most keys have none.
+    for record in w.tables.at(LOCK_INDEXES).scan_prefix(&w.txn, prefix)? {
+        let (key, _) = record?;
+        if let Some(RecordParts { head: EntryHead { session: Some(session), flags, .. }, .. }) =
+            read_record_parts(w, key)?
+        {
+            held.push((key.to_vec(), session, flags));
+        }
+    }
+    held.iter().try_for_each(|(key, session, flags)| lock_delay::block_deleted_key(w, key, *session, *flags))
 }
 
 /// The largest number of deleted keys of a tree that are listed individually in the changes. For a larger tree only the prefix is listed,
@@ -256,7 +271,7 @@ fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<WriteE
         }
     }
     history::record_tree_deletion(w, index, prefix)?;
-    lock_delay::block_deleted_tree(w, prefix)?;
+    block_held_keys(w, prefix)?;
     w.delete_prefix(KV, prefix)?;
     tombstone::remove_under_prefix(w, prefix)?;
     if prefix.is_empty() {

@@ -4,10 +4,8 @@
 //! turns critical or is removed. The same command releases or deletes all keys that it held.
 
 mod end;
-mod record;
 
 pub(crate) use end::{end, end_holders_on_node, end_lock_holders, end_sessions_of_check, end_sessions_of_node};
-pub use record::{LOCK_DELAY_DEFAULT_NS, Session, SessionBehavior, SessionCreator};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};
@@ -19,6 +17,7 @@ use crate::proposal::{
 };
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{CHECKS, KEYS_BY_SESSION, NODES, SESSIONS, SESSIONS_BY_CHECK, SESSIONS_BY_NODE};
+use crate::session_record::{Session, SessionBehavior, SessionCreator};
 use crate::version::{self, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{Entry, Index, NotApplied, Outcome, Proposal, StateError, View};
