@@ -11,7 +11,7 @@ setup_file() {
   # The hosts reach no mirror, so their root file system has the dependencies: without versions, and the first of alternatives.
   ROOT_PACKAGES=systemd,systemd-sysv,sudo,$(sed --regexp-extended 's/[(|][^,]*//g; s/ //g' <<<"$depends")
   hosts_up kn
-  hosts_user "$REPO/README.md" "$REPO"/daemon/docs/{production,operate}.md "$REPO/runbooks/secure-cluster.md"
+  hosts_user "$REPO/README.md" "$REPO"/daemon/docs/{production,operate,backups}.md "$REPO/runbooks/secure-cluster.md"
 }
 
 # Prints the findings on host $1 that are not ok, and fails if there are any. The clock and the disk are those of the test machine.
