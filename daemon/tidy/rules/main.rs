@@ -13,7 +13,6 @@ mod figures;
 mod journal_catalog;
 mod konsulctl;
 mod monitoring;
-mod names;
 mod runbooks;
 mod shape;
 mod steps;
