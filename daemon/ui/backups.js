@@ -52,7 +52,7 @@ function period(restorable, failures) {
  */
 function periods({ restorable, failures = [], servers = [], server_copies = [] }, problems) {
   const isSecondSite = (/** @type {{ node: string }} */ { node }) =>
-    servers.some((server) => server.node === node && server.settings.own_copy);
+    servers.some((server) => server.node === node && server.own_copy);
   const ofCluster = failures.filter((failure) => !isSecondSite(failure));
   return [
     server_copies.every(isSecondSite) && h('div', {}, period(restorable, ofCluster)),

@@ -344,7 +344,7 @@ interface Backups {
   /** What the last successful test has read back. */
   restorable?: { from: string; until: string };
   failures?: { kind: string; node: string }[];
-  servers?: { node: string; settings: { own_copy?: boolean } }[];
+  servers?: { node: string; own_copy?: boolean }[];
   /** The servers that keep backups of their own. */
   server_copies?: { node: string; restorable: Backups['restorable'] | null }[];
   only_on_servers?: boolean;
