@@ -177,6 +177,10 @@ async fn observe_instance(name: &str, host: &Host) -> anyhow::Result<Observation
     let checks: Vec<Check> =
         own.checks.iter().map(|check| with_output(check, newest.remove(&check.check_id))).collect();
     let (state, cause) = InstanceState::with_cause(&checks);
+    // The output of that check asks for the restart that is under way.
+    if cause.is_some_and(|check| UnitState::of(check.output) == Some(UnitState::Unguarded)) {
+        return Ok(Observation::Pending(format!("{name} has not been restarted under its lock")));
+    }
     let active = instances.iter().find(|it| InstanceState::of(&it.checks).is_active());
     Ok(match (state, active) {
         (InstanceState::Passing | InstanceState::Warning, _) => Observation::Reached(describe_active(own).await),

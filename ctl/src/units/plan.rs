@@ -131,7 +131,7 @@ pub(crate) async fn plan_setup(request: &Request, host: &Host, is_unfinished: bo
     let present = files::find(name, &host.services_dir)?;
     let wanted = wanted_files(request, &target, host)?;
     let is_wanted = |file: &&OwnFile| wanted.all().any(|wanted| wanted.path == file.path);
-    let mut obsolete: Vec<OwnFile> = present.iter().filter(|file| !is_wanted(file)).cloned().collect();
+    let obsolete: Vec<OwnFile> = present.iter().filter(|file| !is_wanted(file)).cloned().collect();
     if let Some(unit) = obsolete.iter().filter(|file| is_guard(file)).find_map(OwnFile::unit) {
         return Err(precondition_error(format!(
             "{name} keeps {unit} under a lock, which this would remove; run `konsulctl unit remove {name}` first"
@@ -143,15 +143,20 @@ pub(crate) async fn plan_setup(request: &Request, host: &Host, is_unfinished: bo
             require::check_unhidden(&file.path, &target.files)?;
         }
     }
-    // The former drop-in would wait for the former port.
     let has_other_checks = wanted.service.as_ref().is_some_and(|file| !present.contains(file));
-    if has_other_checks && let Some(drop_in) = &wanted.drop_in {
-        obsolete.extend(present.iter().filter(|file| file.path == drop_in.path && *file != drop_in).cloned());
-    }
     let mut planner = Planner { plan: Plan::default(), present, is_unfinished };
     planner.plan.notes = check_request(request, &target, &planner, has_other_checks, host).await?;
     if !obsolete.is_empty() {
         planner.remove(name, &obsolete, host)?;
+    }
+    // The former drop-in would let a restart wait for the former port. Its drain has to stay.
+    if let Some(drop_in) = &wanted.drop_in
+        && has_other_checks
+        && planner.has(&drop_in.path)
+        && !planner.present.contains(drop_in)
+    {
+        planner.write([&recipe::service_drop_in(name, &target.service, &target.files, None)]);
+        planner.run(&["daemon-reload"]);
     }
     plan_settings(&mut planner, name, &wanted.settings)?;
     if let Some(file) = &wanted.service {
