@@ -139,8 +139,10 @@ finds_service() { on "$1" konsulctl services | grep --quiet web; }
   local https='{"https": {"listen": ["0.0.0.0:8501"]}}' n settings
   run play --extra-vars "{\"konsul_settings\": $https}"
   [[ $status -ne 0 && $output == *"Move it from konsul_settings to konsul_server_settings"* ]]
-  settings=$(jq --null-input --argjson https "$https" '{konsul_server_settings: $https, konsul_resolved: true, konsul_apps: ["web"],
-    konsul_units: [{name: "web", form: "service", port: 8080, tags: ["a", "b"]}, {name: "report", form: "remove"}]}')
+  settings="{\"konsul_server_settings\": $https, \"konsul_resolved\": true}"
+  mkdir "$PLAY/host_vars"
+  echo '{konsul_apps: [web], konsul_units: [{name: web, form: service, port: 8080, tags: [a, b]}, {name: report, form: remove}]}' \
+    >"$PLAY/host_vars/web7.yml"
   for n in $HOSTS; do on "$n" systemctl unmask systemd-resolved.service; done
   play --extra-vars "$settings"
   on 1 bash -c ': </dev/tcp/127.0.0.1/8501'

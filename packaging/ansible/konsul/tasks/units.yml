@@ -10,6 +10,6 @@
   throttle: 1
   register: konsul_unit
   # Exit code 3: a precondition is not met. With --check, that may be a unit or a grant that the real run would have created.
-  changed_when: konsul_unit.rc == 3 or (konsul_unit.rc == 0 and (konsul_unit.stdout | from_json).changed)
+  changed_when: (ansible_check_mode and konsul_unit.rc == 3) or (konsul_unit.rc == 0 and (konsul_unit.stdout | from_json).changed)
   failed_when: konsul_unit.rc != 0 and not (ansible_check_mode and konsul_unit.rc == 3)
   check_mode: false
