@@ -2,7 +2,7 @@
 
 use konsul_api::time::millis;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// A failure no longer counts after this time, so that a repaired host is tried again without a person.
 pub(super) const FAILURE_LIFETIME: Duration = Duration::from_hours(12);
@@ -17,9 +17,9 @@ pub(super) struct Record {
     /// The last failure of each host, the oldest first. That order does not depend on clocks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) failures: Vec<Failure>,
-    /// Added to the key's lock index, so that the fencing token continues from that of a former key.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub(super) token_offset: u64,
+    /// Added to the lock index of each key, so that the fencing token grows whichever of the keys the next holder locks.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) token_offsets: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,10 +30,6 @@ pub(super) struct Failure {
     pub(super) at_ms: u64,
     /// The number of starts in a row that have failed on this host. Zero: the service had worked before it failed.
     pub(super) failed_starts: u32,
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 impl Record {
@@ -65,7 +61,20 @@ impl Record {
     /// service has worked.
     pub(super) fn held_by(&self, host: &str) -> Record {
         let others = self.failures.iter().filter(|failure| !failure.host.eq_ignore_ascii_case(host));
-        Record { holder: host.to_owned(), failures: others.cloned().collect(), token_offset: self.token_offset }
+        Record {
+            holder: host.to_owned(),
+            failures: others.cloned().collect(),
+            token_offsets: self.token_offsets.clone(),
+        }
+    }
+
+    /// Returns the fencing token for these keys and their lock indexes, and sets the offsets with which each key alone gives that token.
+    pub(super) fn align_tokens(&mut self, locked: &[(&str, u64)]) -> u64 {
+        let offset_of = |key: &str| self.token_offsets.get(key).copied().unwrap_or_default();
+        let token = locked.iter().map(|(key, index)| index.saturating_add(offset_of(key))).max().unwrap_or_default();
+        let behind = locked.iter().filter(|(_, index)| *index < token);
+        self.token_offsets = behind.map(|(key, index)| ((*key).to_owned(), token - index)).collect();
+        token
     }
 
     /// Returns the value that `host` leaves with its release. `self` is the record that it has found. `cause`: why the service has
@@ -117,5 +126,16 @@ mod tests {
             hosts.fold(Record::default(), |record, host| record.released_by(&host, true, Some(String::new()), 0));
         assert_eq!(record.failures.len(), FAILURES_MAX);
         assert_eq!(record.failure_of("0"), None);
+    }
+
+    #[test]
+    fn the_fencing_token_grows_while_hosts_lock_different_keys() {
+        let mut record = Record::default();
+        assert_eq!(record.align_tokens(&[("former", 9), ("new", 1)]), 9);
+        // A host that has only one of the keys does not write the other one.
+        let [mut of_former, mut of_new] = [record.clone(), record.clone()];
+        assert_eq!(of_former.align_tokens(&[("former", 10)]), 10);
+        assert_eq!(of_new.align_tokens(&[("new", 2)]), 10);
+        assert_eq!(record.align_tokens(&[("former", 11), ("new", 2)]), 11);
     }
 }

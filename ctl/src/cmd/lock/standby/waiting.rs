@@ -19,7 +19,7 @@ use crate::{
 };
 use anyhow::{Context as _, bail, ensure};
 use konsul_api::kv::KvEntry;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The longest time between two looks at this host while another one has the lock.
@@ -76,8 +76,23 @@ impl Entries {
 pub(super) struct Memory {
     /// The host that was last seen running the service without the lock, and when. It may only be restarting, or cut off.
     unguarded: Option<(String, Instant)>,
-    /// The largest that the record has had. A deletion of the key must not lower the fencing token.
-    token_offset: u64,
+    /// The largest that the record of each key has had. A deletion of the key must not lower the fencing token.
+    token_offsets: BTreeMap<String, u64>,
+}
+
+impl Memory {
+    /// Returns the offset of each of these keys.
+    fn token_offsets(&mut self, entries: &Entries) -> BTreeMap<String, u64> {
+        self.token_offsets.retain(|known, _| entries.all.iter().any(|(key, _)| key == known));
+        for (key, entry) in &entries.all {
+            if let Some(offset) = entry.as_ref().and_then(|entry| Record::parse(&entry.value).token_offsets.remove(key))
+            {
+                let known = self.token_offsets.entry(key.clone()).or_default();
+                *known = offset.max(*known);
+            }
+        }
+        self.token_offsets.clone()
+    }
 }
 
 pub(super) struct Waiter<'w> {
@@ -135,8 +150,7 @@ impl Waiter<'_> {
         let host = pair.own.as_ref().map_or_else(host_name, |check| check.node.clone());
         let mut record =
             entries.current().map(|entry| Record::parse(&entry.value)).unwrap_or_default().current(now_ms());
-        self.memory.token_offset = self.memory.token_offset.max(record.token_offset);
-        record.token_offset = self.memory.token_offset;
+        record.token_offsets = self.memory.token_offsets(&entries);
 
         let own_id = self.session.id();
         let held_by_other = entries.held_by(|session| session != own_id);
@@ -296,13 +310,14 @@ impl Waiter<'_> {
                 return Ok(None);
             }
         };
-        let lock_index = indexes.last().copied().unwrap_or_default();
-        let lead_of_former = indexes.iter().max().map_or(0, |highest| highest - lock_index);
-        if lead_of_former > found.token_offset {
-            found.token_offset = lead_of_former;
+        let locked: Vec<_> = locks.iter().map(|(key, _)| *key).zip(indexes.iter().copied()).collect();
+        let known_offsets = found.token_offsets.clone();
+        let fencing_token = found.align_tokens(&locked);
+        if found.token_offsets != known_offsets {
             value = found.held_by(&host).to_value();
             // Locking a key again changes only its value.
-            if !matches!(self.session.lock(&key, &value, Expected::Any).await?, LockResponse::Locked { .. }) {
+            let again: Vec<_> = locks.iter().map(|(key, _)| (*key, Expected::Any)).collect();
+            if self.session.lock_all(&again, &value).await?.is_err() {
                 return Ok(None);
             }
         }
@@ -312,7 +327,6 @@ impl Waiter<'_> {
         };
         let must_wait = !self.session.has_lease_rule() && entries.all.iter().zip(&indexes).any(was_deleted);
         let start_delay = if must_wait { self.session.lease().stops_within() } else { Duration::ZERO };
-        let fencing_token = lock_index.saturating_add(found.token_offset);
         let held = HeldLock { key, former_keys, fencing_token, value, exclusive_until: None };
         Ok(Some(Taken { held, host, found, start_delay }))
     }
