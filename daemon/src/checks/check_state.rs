@@ -7,10 +7,9 @@
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::critical_time::{CriticalTimer, LeaderPeriod};
 use super::probe::CheckResult;
-use konsul_api::availability::{CheckFacts, InstanceState};
 use konsul_api::catalog::OUTPUT_AFTER_REBOOT;
 use konsul_api::sync::lock;
-use konsul_api::unit_report::UnitState;
+use konsul_api::unit_report::{UnitState, holder_of};
 use konsul_state::{CatalogWrite, Check, CheckReport, CheckStatus, Row};
 use rand::RngExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,11 +121,9 @@ impl CheckState {
         &self.service_id
     }
 
-    /// Returns whether this is the check of a holder that keeps its application from running.
-    pub(super) fn shows_passive_instance(&self) -> bool {
-        let CheckResult { status, output } = &*lock(&self.newest_result);
-        let is_of_host = self.service_id.is_empty();
-        InstanceState::of([CheckFacts { id: &self.id, is_of_host, status: status.api_name(), output }]).is_passive()
+    /// Returns whether this is the check of the holder unit of a pair.
+    pub(super) fn shows_holder(&self) -> bool {
+        !self.service_id.is_empty() && holder_of(&lock(&self.newest_result).output).is_some()
     }
 
     pub(super) fn newest_result(&self) -> CheckResult {

@@ -23,7 +23,7 @@ pub(super) async fn run(host_checks: &HostChecks) {
     let mut period = LeaderPeriod::beginning(Instant::now());
     loop {
         sleep(SCAN_INTERVAL).await;
-        restart_timers_of_standbys(host_checks);
+        restart_timers_of_pairs(host_checks);
         if !host_checks.shared.host_catalog.catalog.has_leader() {
             continue;
         }
@@ -41,13 +41,13 @@ pub(super) async fn run(host_checks: &HostChecks) {
     }
 }
 
-/// The checks of a standby fail because its application does not run, so their time counts only from its takeover. A failed or stopped one
-/// stays too, because reboots and rollouts have to know of it.
-fn restart_timers_of_standbys(host_checks: &HostChecks) {
+/// An instance of a pair is never deregistered. The checks of a standby fail because its application does not run, and the holder of an
+/// active one has to see them fail, to start the service again.
+fn restart_timers_of_pairs(host_checks: &HostChecks) {
     let states = host_checks.check_states();
-    let waiting = states.values().filter(|state| state.shows_passive_instance());
-    let standbys: HashSet<&str> = waiting.map(|state| state.service_id()).collect();
-    for state in states.values().filter(|state| standbys.contains(state.service_id())) {
+    let holders = states.values().filter(|state| state.shows_holder());
+    let pairs: HashSet<&str> = holders.map(|state| state.service_id()).collect();
+    for state in states.values().filter(|state| pairs.contains(state.service_id())) {
         state.restart_critical_timer();
     }
 }
