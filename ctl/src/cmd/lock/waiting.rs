@@ -32,7 +32,7 @@ pub(super) struct SessionLost(pub(super) String);
 
 /// What to do with a key, given its entry.
 pub(super) enum Plan {
-    /// Lock it with this value, unless the entry changes first.
+    /// Lock it with this value. A job, which has `exclusive_until`, does so only if the entry has not changed.
     Lock { value: Vec<u8>, exclusive_until: Option<Uptime> },
     /// Wait until its holder has ended.
     Wait,
@@ -190,7 +190,10 @@ impl<'c> Waiter<'c> {
                 Plan::Wait => return Ok(Attempt::HeldByOther),
                 Plan::Exit(exit) => return Ok(Attempt::Decided(Acquisition::Exit(exit))),
             };
-            match self.session.lock(key, &value, Expected::Unchanged(entry.as_ref())).await? {
+            // Another host may run the job between the read and this attempt.
+            let depends_on_entry = exclusive_until.is_some();
+            let expected = if depends_on_entry { Expected::Unchanged(entry.as_ref()) } else { Expected::Any };
+            match self.session.lock(key, &value, expected).await? {
                 LockResponse::Locked { fencing_token } => {
                     let held = HeldLock {
                         key: key.to_owned(),
@@ -203,7 +206,7 @@ impl<'c> Waiter<'c> {
                 }
                 LockResponse::HeldByOther => return Ok(Attempt::HeldByOther),
                 LockResponse::InLockDelay => return Ok(Attempt::Blocked),
-                LockResponse::Refused(_) if self.read(key).await? != entry => {}
+                LockResponse::Refused(_) if depends_on_entry && self.read(key).await? != entry => {}
                 LockResponse::Refused(why) => bail!("lock {key}: {why}"),
             }
         }
