@@ -1,6 +1,6 @@
 //! Access control of an archive. When a new cluster replaces a lost one, it restores the access control before the keys, so that data that
 //! was protected is never readable without a token. The objects that the new cluster already has stay, unless the archive
-//! has one with the same name or secret.
+//! has one with the same name or secret, or has revoked that secret.
 
 use super::restore::RestoreError;
 use crate::raft::{Consensus, ProposeError};
@@ -10,6 +10,7 @@ use konsul_state::{
     ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied,
     Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer,
 };
+use std::collections::BTreeSet;
 
 /// Rows written concurrently, so that their log entries share flushes.
 const CONCURRENT_WRITES_MAX: usize = 64;
@@ -71,6 +72,12 @@ impl AclRestorePlan {
             if tokens > 0 {
                 left.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
             }
+            let revived = revived_tokens(archive, here)?.len();
+            if revived > 0 {
+                left.push(format!(
+                    "revoked tokens that were created again here ({revived}), which the restore deletes"
+                ));
+            }
             return Ok(left);
         }
         if archive.acl_mode()? == AclMode::On && here.acl_mode()? != AclMode::On {
@@ -95,6 +102,12 @@ impl AclRestorePlan {
 
 pub(super) fn has_expired(token: &AclToken<'_>, now_ms: u64) -> bool {
     token.expires_ms != 0 && token.expires_ms <= now_ms
+}
+
+/// Returns the accessors of the tokens here whose secrets the cluster of the archive has revoked. Automation may have created them again.
+fn revived_tokens(archive: &View, here: &View) -> Result<BTreeSet<[u8; 16]>, StateError> {
+    let secrets = archive.acl_revoked_secrets()?;
+    secrets.iter().filter_map(|secret| here.acl_accessor_of_secret(secret).transpose()).collect()
 }
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
@@ -201,7 +214,7 @@ impl IdTranslation<'_> {
 /// tokens and settings; then the mode; then the record that all this is done. Each step depends on the one before it.
 fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>; 4], StateError> {
     let ids = IdTranslation { archive, here };
-    let mut definitions = Vec::new();
+    let mut definitions: Vec<_> = revived_tokens(archive, here)?.into_iter().map(AclWrite::DeleteToken).collect();
     let mut dependents = Vec::new();
     for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
         definitions.push(AclWrite::Policy(AclPolicy { id: ids.policy(policy.id)?, ..policy }));

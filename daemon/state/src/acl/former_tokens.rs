@@ -1,5 +1,5 @@
-//! The descriptions of deleted and expired tokens, with which the history of keys still names their holders. They are kept since cluster
-//! version 8, as internal records.
+//! What is kept of deleted and expired tokens: the description, with which the history of keys still names the holder, and the hash of a
+//! revoked secret, which a restore must not leave valid. They are kept since cluster version 8, as internal records.
 
 use super::row::AclToken;
 use crate::cluster_record;
@@ -27,6 +27,22 @@ struct FormerToken<'a> {
     /// The number of its newest deletion. A restore may have brought it back in between.
     number: u64,
     description: &'a str,
+    /// The hash of the secret; empty if the token has expired, because its owner may then issue it again.
+    revoked_secret: &'a [u8],
+}
+
+/// Why a token is deleted.
+#[derive(Clone, Copy)]
+pub(super) enum TokenEnd {
+    Revoked,
+    Expired,
+}
+
+/// The parts of a token that outlast it.
+pub(super) struct TokenRemains {
+    accessor: [u8; 16],
+    description: String,
+    revoked_secret: Vec<u8>,
 }
 
 #[derive(Clone, Copy)]
@@ -36,7 +52,7 @@ struct Deletion {
     accessor: [u8; 16],
 }
 
-fields!(FormerToken<'a> { number, description });
+fields!(FormerToken<'a> { number, description, revoked_secret });
 fields!(Deletion { number, time_ms, accessor });
 
 fn name_key(accessor: &[u8; 16]) -> Vec<u8> {
@@ -56,19 +72,19 @@ fn read<'t, T: Decode<'t>>(tables: &Tables, txn: &'t RoTxn<'_>, key: &[u8]) -> R
     tables.at(RECORDS).get(txn, key)?.map(decode).transpose()
 }
 
-/// Returns the description to keep of a token. Logins are too many, and their descriptions name no holder.
-pub(super) fn description_to_keep(token: &AclToken<'_>) -> Option<String> {
-    let names_holder = token.auth_method.is_empty() && !token.description.is_empty();
-    names_holder.then(|| token.short_description().to_owned())
+/// Returns what to keep of a token. Logins are too many, their descriptions name no holder, and no client chooses their secrets.
+pub(super) fn remains_of(token: &AclToken<'_>, end: TokenEnd) -> Option<TokenRemains> {
+    let revoked_secret = match end {
+        TokenEnd::Revoked => token.secret_hash.to_vec(),
+        TokenEnd::Expired => Vec::new(),
+    };
+    let description = token.short_description().to_owned();
+    let has_remains = token.auth_method.is_empty() && !(description.is_empty() && revoked_secret.is_empty());
+    has_remains.then_some(TokenRemains { accessor: token.accessor, description, revoked_secret })
 }
 
-/// Keeps the description of a token that the current command deletes.
-pub(super) fn remember(
-    w: &mut Writes<'_>,
-    index: Index,
-    accessor: [u8; 16],
-    description: &str,
-) -> Result<(), StateError> {
+/// Keeps the remains of a token that the current command deletes.
+pub(super) fn remember(w: &mut Writes<'_>, index: Index, remains: &TokenRemains) -> Result<(), StateError> {
     if version::current(w)? < VERSION_OF_SAFE_DEFAULTS {
         return Ok(());
     }
@@ -78,10 +94,11 @@ pub(super) fn remember(
     {
         forget(w, oldest)?;
     }
-    let deletion = Deletion { number, time_ms: w.times.wall_ms, accessor };
+    let deletion = Deletion { number, time_ms: w.times.wall_ms, accessor: remains.accessor };
+    let token = FormerToken { number, description: &remains.description, revoked_secret: &remains.revoked_secret };
     cluster_record::put(w, index, COUNT_KEY, &encoded(&(number + 1)))?;
     cluster_record::put(w, index, &order_key(number), &encoded(&deletion))?;
-    cluster_record::put(w, index, &name_key(&accessor), &encoded(&FormerToken { number, description }))
+    cluster_record::put(w, index, &name_key(&remains.accessor), &encoded(&token))
 }
 
 /// Drops up to `max` descriptions whose time has passed. Returns their number.
@@ -118,7 +135,21 @@ impl View {
             return Ok(Some(token.value.description));
         }
         let former: Option<FormerToken<'_>> = read(&self.store.tables, &self.txn, &name_key(accessor))?;
-        Ok(former.map(|token| token.description))
+        Ok(former.map(|token| token.description).filter(|description| !description.is_empty()))
+    }
+
+    /// Returns the hashes of the secrets that were revoked within the last 30 days, and that no token has now.
+    pub fn acl_revoked_secrets(&self) -> Result<Vec<[u8; 32]>, StateError> {
+        let mut secrets = Vec::new();
+        for record in self.store.tables.at(RECORDS).scan_prefix(&self.txn, NAME_KEY_PREFIX)? {
+            let token: FormerToken<'_> = decode(record?.1)?;
+            if let Ok(secret) = token.revoked_secret.try_into()
+                && self.acl_accessor_of_secret(&secret)?.is_none()
+            {
+                secrets.push(secret);
+            }
+        }
+        Ok(secrets)
     }
 
     /// Whether [`crate::AclWrite::DeleteExpiredTokens`] would drop the description of a former token.

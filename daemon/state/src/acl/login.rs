@@ -1,6 +1,6 @@
 //! Logins. An auth method says which issuer's signed tokens are accepted, and binding rules say which identities and roles a login gets.
 
-use super::former_tokens;
+use super::former_tokens::{self, TokenEnd};
 use super::permission_check::record_acl_change;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
@@ -154,7 +154,7 @@ pub(super) fn delete_expired_tokens(w: &mut Writes<'_>, index: Index, now_ms: u6
     Ok(Outcome::Written(deleted + forgotten > 0))
 }
 
-/// Deletes up to `max` tokens for which `is_due` holds, with their secrets. Returns their number.
+/// Deletes up to `max` expired tokens or logins for which `is_due` holds, with their secrets. Returns their number.
 fn delete_tokens(
     w: &mut Writes<'_>,
     index: Index,
@@ -172,17 +172,22 @@ fn delete_tokens(
         }
     }
     for accessor in &due {
-        delete_token(w, index, accessor)?;
+        delete_token(w, index, accessor, TokenEnd::Expired)?;
     }
     Ok(due.len())
 }
 
-/// Deletes a token with its secret, and keeps its description. Returns whether it existed.
-pub(super) fn delete_token(w: &mut Writes<'_>, index: Index, accessor: &[u8; 16]) -> Result<bool, StateError> {
+/// Deletes a token with its secret, and keeps its remains. Returns whether it existed.
+pub(super) fn delete_token(
+    w: &mut Writes<'_>,
+    index: Index,
+    accessor: &[u8; 16],
+    end: TokenEnd,
+) -> Result<bool, StateError> {
     let Some(row) = rows::get::<AclToken<'_>>(&w.tables, &w.txn, ACL_TOKENS, accessor)? else { return Ok(false) };
     let secret_hash = row.value.secret_hash;
-    if let Some(description) = former_tokens::description_to_keep(&row.value) {
-        former_tokens::remember(w, index, *accessor, &description)?;
+    if let Some(remains) = former_tokens::remains_of(&row.value, end) {
+        former_tokens::remember(w, index, &remains)?;
     }
     w.delete(ACL_SECRETS, &secret_hash)?;
     w.delete(ACL_TOKENS, accessor)

@@ -1,5 +1,6 @@
 //! Applies changes of access control.
 
+use super::former_tokens::TokenEnd;
 use super::host_token::is_host_accessor;
 use super::login::{self, AclAuthMethod, AclBindingRule};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
@@ -313,7 +314,7 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
 
 /// Deletes a token. Returns whether it existed.
 pub(crate) fn revoke_token(w: &mut Writes<'_>, index: Index, accessor: &[u8; 16]) -> Result<bool, StateError> {
-    let existed = login::delete_token(w, index, accessor)?;
+    let existed = login::delete_token(w, index, accessor, TokenEnd::Revoked)?;
     if existed {
         record_acl_change(w, index, true);
     }
