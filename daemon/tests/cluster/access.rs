@@ -124,7 +124,7 @@ fn commands_for_access_control_can_run_at_once_and_be_repeated() {
     }
     assert_eq!(acl_index(), before);
     let other = konsulctl::run_failing(node, &format!("acl token create --management --secret-file {secret}"));
-    assert!(other.contains("SecretID is already in use"), "{other}");
+    assert!(other.contains("SecretID is already in use by the token "), "{other}");
     assert_eq!(konsulctl::run_ok(node, "acl policy delete gone"), "unchanged: there is no policy gone");
     konsulctl::run_ok(node, "acl disable");
     assert_eq!(konsulctl::run_ok(node, "acl disable"), "unchanged: access control is off");

@@ -1,8 +1,11 @@
 //! A cluster with the default access control: signing in, and rebuilding it after the loss of all hosts.
 
-use crate::support::{Cluster, Node, Options, konsulctl, send_as, send_without_sudo};
-use serde_json::Value;
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Node, Options, konsulctl, send_as, send_without_sudo, wait_until};
+use konsul_api::time::{millis, rfc3339};
+use serde_json::{Value, json};
 use std::fs;
+use std::time::SystemTime;
 
 fn closed_cluster() -> Cluster {
     Cluster::with(Options { nodes: 1, closed: true, ..Options::default() })
@@ -64,6 +67,29 @@ fn watch_mode_names_the_address_of_its_first_client() {
 }
 
 #[test]
+fn the_secret_of_an_expired_token_can_be_issued_again_at_once() {
+    let cluster = closed_cluster();
+    let node = &cluster.nodes[0];
+    let secret = "5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d";
+    let create = |body: Value| node.admin_request("PUT", "/v1/acl/token", body.to_string().as_bytes()).unwrap();
+    wait_until("a token with a short life exists", || {
+        let end = rfc3339(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap()) + 1500);
+        let response = create(json!({ "SecretID": secret, "ExpirationTime": end }));
+        ensure(response.status == 200, response.text())
+    });
+    wait_until("it has expired", || ensure(send_as(node, secret, "GET /v1/acl/token/self", "").status == 403, "valid"));
+    assert_eq!(create(json!({ "SecretID": secret, "ExpirationTTL": "1h" })).status, 200);
+    assert_eq!(send_as(node, secret, "GET /v1/acl/token/self", "").status, 200);
+}
+
+#[test]
+fn watch_mode_says_that_it_opens_a_closed_cluster() {
+    let cluster = closed_cluster();
+    let output = konsulctl::run(&cluster.nodes[0], "acl enable --watch");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("The cluster is open now"), "{output:?}");
+}
+
+#[test]
 fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     let first = closed_cluster();
     let lost = &first.nodes[0];
@@ -74,25 +100,38 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     let repeated = konsulctl::run_ok(lost, &automation);
     let kept = konsulctl::run_ok(lost, "acl token create --keys web/");
     let revoked = json(lost, "acl token create --keys web/");
+    let outdated_automation = [1, 2].map(|number| {
+        let file = first.dir.join(format!("outdated-{number}"));
+        fs::write(&file, format!("5f0c6d1e-3b7a-4c59-9d42-00000000000{number}")).unwrap();
+        format!("acl token create --management --secret-file {}", file.display())
+    });
+    let [early, late] = outdated_automation.each_ref().map(|line| json(lost, line));
+    let revoke =
+        |token: &Value| konsulctl::run_ok(lost, &format!("acl token delete {}", token["AccessorID"].as_str().unwrap()));
+    revoke(&early);
     konsulctl::run_ok(lost, "kv put web/color blue");
     konsulctl::run_ok(lost, &format!("snapshot save --to {destination}"));
     konsulctl::run_ok(lost, "kv put web/size xl");
     let index = lost.status().unwrap().node.applied_index;
     konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
-    konsulctl::run_ok(lost, &format!("acl token delete {}", revoked["AccessorID"].as_str().unwrap()));
+    revoke(&revoked);
+    revoke(&late);
     konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
     lost.kill9();
 
     let second = closed_cluster();
     let new = &second.nodes[0];
-    konsulctl::run_ok(new, &automation);
+    for line in outdated_automation.iter().chain([&automation]) {
+        konsulctl::run_ok(new, line);
+    }
     let own = konsulctl::run_ok(new, "acl token create --keys web/");
     konsulctl::run_ok(new, &format!("snapshot restore {destination} --at-index {index} --allow-cluster-change --yes"));
     for token in [&repeated, &kept, &own] {
         assert_eq!(read_status(new, token, "web/size"), 200);
     }
-    for token in ["", revoked["SecretID"].as_str().unwrap()] {
-        assert_eq!(read_status(new, token, "web/size"), 403);
+    assert_eq!(read_status(new, "", "web/size"), 403);
+    for token in [&revoked, &early, &late] {
+        assert_eq!(read_status(new, token["SecretID"].as_str().unwrap(), "web/size"), 403);
     }
     assert_eq!(send_as(new, "", "GET /v1/catalog/nodes", "").status, 200);
 }

@@ -16,6 +16,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     output::{self, yes_no},
+    terminal::prompt::YesArg,
 };
 use konsul_api::acl::{Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token};
 use serde_json::json;
@@ -89,7 +90,7 @@ pub(crate) enum AclCommand {
                   sudo konsulctl acl enable"
 )]
 pub(crate) struct EnableArgs {
-    /// Only record what would be denied. Each use clears that list
+    /// Only record what would be denied, which opens a closed cluster. Each use clears that list
     #[arg(long)]
     watch: bool,
     /// Permissions of clients without a token [default: unchanged; the first time local]
@@ -98,6 +99,8 @@ pub(crate) struct EnableArgs {
     /// Require the level `list`, and not just `read`, to list keys [default: unchanged; the first time false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     key_list: Option<bool>,
+    #[command(flatten)]
+    confirmation: YesArg,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -166,6 +169,12 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let client = &context.client;
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
+    let opens_cluster = args.watch && before.mode == Mode::On;
+    if opens_cluster {
+        let question =
+            "Watch mode refuses nothing, so every client can then read and change all keys. Open the cluster?";
+        args.confirmation.confirm(question, context.output)?;
+    }
     let is_first_time = before.mode == Mode::Off && !before.bootstrapped;
     let anonymous = args.anonymous.or_else(|| is_first_time.then_some(AnonymousAccess::Local));
     let mut current = before.clone();
@@ -192,6 +201,10 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let is_unchanged = current == before && !changes_anonymous;
     context.output.note(match wanted {
         Mode::On if is_unchanged => "unchanged: access control is on",
+        Mode::Watch if opens_cluster => {
+            "The cluster is open now: every client can read and change all keys, until you run `konsulctl acl enable`. \
+             `konsulctl acl refusals` lists what would be refused."
+        }
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
              tokens."

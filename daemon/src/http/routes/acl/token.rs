@@ -273,7 +273,11 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     if let Some(token) = find_equal_token(context, &wanted).await? {
         return Ok(secret_response(request, &token));
     }
-    match create_token(context, request, &wanted, method).await {
+    let created = async {
+        free_secret(context, request, &wanted).await?;
+        create_token(context, request, &wanted, method).await
+    };
+    match created.await {
         Ok(response) => Ok(response),
         // Another client may have sent the same request at the same time.
         Err(error) => match find_equal_token(context, &wanted).await {
@@ -303,6 +307,27 @@ async fn find_equal_token(context: &MemberContext, wanted: &Wanted) -> Result<Op
         && token.local == wanted.local
         && expiration_ms(wanted.expiry, stored.created_ms)? == stored.expires_ms;
     Ok((is_valid && is_equal).then(|| Token { secret_id: wanted.secret.clone(), ..token }))
+}
+
+/// Deletes an expired token that has the wanted secret, so that the same request can issue it again. Refuses the secret of a valid one.
+async fn free_secret(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Wanted) -> Result<(), ApiError> {
+    if wanted.secret.is_empty() || !wanted.id.is_empty() {
+        return Ok(());
+    }
+    let view = current_view_if_enabled(context).await?;
+    let secret_hash = permissions::hash_secret(wanted.secret.as_bytes());
+    let Some(accessor) = view.acl_accessor_of_secret(&secret_hash)? else { return Ok(()) };
+    let Some((token, stored)) = find(&view, accessor)? else { return Ok(()) };
+    drop(view);
+    if stored.expires_ms == 0 || context.host.clock.wall().as_millis() < stored.expires_ms {
+        return Err(ApiError::refused_with_500(format!(
+            "Invalid Token: SecretID is already in use by the token {}, which has other permissions, another description \
+             or another lifetime; describe that token, or delete it first",
+            token.accessor_id
+        )));
+    }
+    let description = format!("token {} expired", token.accessor_id);
+    propose_change(context, request, &AclWrite::DeleteToken(accessor), description, |_| Ok(true)).await.map(drop)
 }
 
 async fn create_token(
