@@ -116,14 +116,14 @@ make_rpm() {
     [[ $(on "$n" stat --format='%U %a' "$archive") == "konsul 600" ]]
     [[ $(on "$n" stat --format='%U %a' /var/lib/konsul-backup) == "konsul 700" ]]
   done
-  as_alice 2 "konsulctl snapshot status"
-  run as_alice 2 "konsulctl snapshot status --json"
+  as_alice 2 "sudo konsulctl snapshot status"
+  run as_alice 2 "sudo konsulctl snapshot status --json"
   [[ $(jq '.saved.index > 0' <<<"$output") == true ]]
   for n in 1 2 3; do wait_until "host $n reports the backup" 20 has_metric "$n" last_success_timestamp_seconds; done
   for n in 1 2 3; do on "$n" systemctl start konsul-verify.service; done
   for n in 1 2 3; do wait_logged "$n" "Test restore succeeded" konsul-verify.service; done
   on "$leader" konsulctl status | grep "^Backups  *only on the servers' own disks"
-  [[ $(as_alice 2 "konsulctl snapshot status --json" | jq '.verified.index == .saved.index') == true ]]
+  [[ $(as_alice 2 "sudo konsulctl snapshot status --json" | jq '.verified.index == .saved.index') == true ]]
   wait_until "host 2 reports the test restore" 20 has_metric 2 last_verified_timestamp_seconds
 }
 
@@ -271,8 +271,8 @@ cat >"$STATE_DIRECTORY/mail"'
   as_alice 2 "sudo sed --in-place 's/^listen = .*/listen = [\"127.0.0.1:8500\", \"10.77.0.2:8500\"]/' /etc/konsul/konsul.toml"
   documented 2 "systemctl restart konsul" "sudo systemctl restart konsul"
   wait_until "the cluster is healthy" 60 is_well
-  [[ $(as_alice 1 "konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
-  documented 2 "konsulctl cluster can-restart"
+  [[ $(as_alice 1 "KONSUL_HTTP_TOKEN=$(management_token 1) konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
+  documented 2 "konsulctl cluster can-restart" "sudo konsulctl cluster can-restart"
 }
 
 @test "documents: an upgrade keeps an edited configuration" {
@@ -288,7 +288,7 @@ cat >"$STATE_DIRECTORY/mail"'
   done
   on 2 grep --quiet '10.77.0.2:8500' /etc/konsul/konsul.toml
   on 1 grep --quiet 'New in 9.0.0-1' /etc/konsul/konsul.toml
-  [[ $(as_alice 1 "konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
+  [[ $(as_alice 1 "KONSUL_HTTP_TOKEN=$(management_token 1) konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
 }
 
 @test "a reinstallation starts nothing that was stopped" {

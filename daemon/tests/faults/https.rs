@@ -41,6 +41,20 @@ fn serve_with(cluster: &str, https: &str) -> HttpsNode {
     HttpsNode { cluster, https: address, ca }
 }
 
+/// Starts a node whose HTTPS port is at the address that its certificate and the catalog have.
+fn serve_other_hosts() -> HttpsNode {
+    let mut served = serve("");
+    let node = &served.cluster.nodes[0];
+    let address = SocketAddr::new(node.http.ip(), served.https.port());
+    let config = std::fs::read_to_string(&node.config).unwrap();
+    std::fs::write(&node.config, config.replace(&served.https.to_string(), &address.to_string())).unwrap();
+    node.terminate();
+    node.start();
+    served.cluster.wait_healthy();
+    served.https = address;
+    served
+}
+
 fn run_ctl(server: &str, ca: Option<&Path>, line: &str) -> Output {
     let mut command = Command::new(program());
     command.args(["--server", server]).args(line.split(' ')).stdin(Stdio::null());
@@ -72,7 +86,7 @@ fn the_exported_ca_verifies_every_host_name_and_old_tls_versions_are_refused() {
 
 #[test]
 fn a_profile_alone_gives_access_and_its_token_goes_to_no_other_address() {
-    let served = serve("");
+    let served = serve_other_hosts();
     let node = &served.cluster.nodes[0];
     konsulctl::run_ok(node, "acl enable");
     let profile = konsulctl::run_ok(node, "acl token create --keys billing/ --profile");
@@ -101,6 +115,7 @@ fn a_profile_alone_gives_access_and_its_token_goes_to_no_other_address() {
 #[test]
 fn no_token_is_created_for_a_profile_that_could_not_work() {
     let cluster = Cluster::start(1);
+    konsulctl::run_ok(&cluster.nodes[0], "acl enable");
     let admin = konsulctl::admin_socket(&cluster.nodes[0]);
     let output = run_ctl(&admin, None, "acl token create --keys billing/ --description ben --profile");
     assert!(output.status.code() == Some(3) && output.stdout.is_empty(), "{output:?}");
@@ -109,10 +124,10 @@ fn no_token_is_created_for_a_profile_that_could_not_work() {
 
 #[test]
 fn the_configuration_for_prometheus_finds_the_servers_and_names_a_closed_port() {
-    let served = serve("");
+    let served = serve_other_hosts();
     let node = &served.cluster.nodes[0];
     let admin = konsulctl::admin_socket(node);
-    for (port, is_closed) in [(served.https.port(), false), (own_address().port(), true)] {
+    for (port, is_closed) in [(served.https.port(), false), (served.https.port() + 1, true)] {
         let output = wait_until("the server is in the catalog", || {
             let output = run_ctl(&admin, None, &format!("prometheus --discover-at {} --port {port}", node.http));
             ensure(output.status.success(), format!("{output:?}")).map(|()| output)

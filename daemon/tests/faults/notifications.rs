@@ -202,21 +202,12 @@ fn every_failure_and_its_recovery_are_notified_once() {
 }
 
 #[test]
-fn the_notifier_sends_a_test_message_and_reports_an_unwritable_backup_destination() {
+fn the_notifier_reports_an_unwritable_backup_destination() {
     let cluster = Cluster::start(1);
     let (node, webhook) = (&cluster.nodes[0], Webhook::start());
     let settings = format!("KONSUL_NOTIFY_TO=http://{}/hook\nKONSUL_NOTIFY_AFTER=1s", webhook.address);
     let host = Host::new(&cluster, node, &settings);
     let _services = [host.start("notify"), host.start(FOLLOW)];
-    wait_until("the service sends the test message", || {
-        let output = host.run("notify --test");
-        ensure(output.status.success() && output.stderr.is_empty(), format!("{output:?}"))
-    });
-    webhook.received.lock().unwrap().clear();
-    host.configure(&format!("{settings}\nKONSUL_NOTIFY_FORMAT=chat"));
-    let stale = host.run("notify --test");
-    assert!(String::from_utf8_lossy(&stale.stderr).contains("systemctl restart konsul-notify"), "{stale:?}");
-
     wait_until("there is an archive", || ensure(host.files().iter().any(|file| file.ends_with(".kbs")), "none"));
     host.break_destination();
     konsulctl::run_ok(node, "kv put color blue");

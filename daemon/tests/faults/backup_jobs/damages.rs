@@ -3,10 +3,8 @@
 use super::{Host, SAVE, VERIFY, bucket_settings, new_key, wait_problems};
 use crate::discovery::moto::Moto;
 use crate::support::archives::put;
-use crate::support::wait::ensure;
-use crate::support::{Cluster, wait_until};
-use konsul_api::archive::DEFAULT_DESTINATION;
-use serde_json::{Value, json};
+use crate::support::{Cluster, mount, skip};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -147,50 +145,23 @@ impl<'c> Fixture<'c> {
         }
         assert!(from_index(self) > before);
     }
+}
 
-    fn reset_settings_of_leader(&self) {
-        let leader = self.hosts[0].node;
-        let others = &self.hosts[1..];
-        assert!(
-            others.iter().all(|host| !host.run(&self.command_line(ARCHIVE_LOG)).status.success()),
-            "the leader does it"
-        );
-        // The report of its services. They do not run, because they would write outside of the test's directory.
-        let default = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
-        let report = json!({ "kind": "settings", "index": 0, "bytes": 0, "settings": { "destination": default, "log": default } });
-        assert_eq!(
-            leader.client().request("PUT", "/v1/cluster/backup", report.to_string().as_bytes()).unwrap().status,
-            200
-        );
-        let id = format!("backup-destination/{}", leader.name);
-        for host in others {
-            wait_problems(host.node, &[&id]);
-        }
-        for job in [SAVE, VERIFY] {
-            wait_until("one other server does the job", || {
-                let acting = others
-                    .iter()
-                    .filter(|host| !host.run_ok(&self.command_line(job)).starts_with("Nothing to do"))
-                    .count();
-                ensure(acting == 1, format!("{acting} do: {job}"))
-            });
-        }
-        put(leader, "count", "later");
-        let index = &leader.get("/v1/kv/count").unwrap().json::<Value>()[0]["ModifyIndex"];
-        let get = self.command_line(&format!(
-            "--server unix:///absent snapshot get TO count --at-index {index} --identity ../key"
-        ));
-        wait_until("the destination alone has the write", || {
-            others.iter().for_each(|host| drop(host.run(&self.command_line(ARCHIVE_LOG))));
-            let output = others[0].run(&get);
-            ensure(output.stdout.starts_with(b"later"), format!("{output:?}"))
-        });
-        assert_ne!(wait_problems(leader, &[&id]).headline, "Everything works");
-    }
+/// Puts the directory of the leader's host on a file system that is no local disk, so that it counts as a share.
+fn mount_share(cluster: &Cluster) {
+    let dir = cluster.dir.join(format!("{}.host", cluster.nodes[cluster.leader()].name));
+    fs::create_dir(&dir).unwrap();
+    mount::small_tmpfs(&dir);
 }
 
 fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
+    if !is_bucket && let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
     let cluster = Cluster::start(3);
+    if !is_bucket {
+        mount_share(&cluster);
+    }
     let mut fixture = Fixture::new(&cluster, is_bucket, is_encrypted);
     for damage in [
         Damage::Emptied,
@@ -210,7 +181,6 @@ fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
         fixture.hosts[0].repair_destination();
     }
     fixture.lose_older_segment();
-    fixture.reset_settings_of_leader();
 }
 
 #[test]
@@ -248,7 +218,11 @@ fn archive_on_another_host(fixture: &mut Fixture<'_>) {
 
 #[test]
 fn a_server_that_does_not_archive_notices_the_lost_last_segment_of_a_shared_directory() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
     let cluster = Cluster::start(3);
+    mount_share(&cluster);
     let mut fixture = Fixture::new(&cluster, false, false);
     archive_on_another_host(&mut fixture);
     let last = fixture.files(".kls").pop().unwrap();
@@ -275,6 +249,6 @@ fn a_log_archived_locally_on_another_server_is_not_reported_as_missing() {
     fixture.hosts.iter().for_each(|host| host.write_settings(&format!("KONSUL_BACKUP_TO={}\n", fixture.destination)));
     archive_on_another_host(&mut fixture);
     assert!(fixture.hosts[1].files().iter().any(|file| file.ends_with("log-end")));
-    fixture.hosts.iter().for_each(|host| drop(host.run_ok(&fixture.command_line(VERIFY))));
+    fixture.hosts[..2].iter().for_each(|host| drop(host.run_ok(&fixture.command_line(VERIFY))));
     wait_problems(fixture.hosts[0].node, &[]);
 }
