@@ -10,7 +10,8 @@ setup_file() {
   local n
   export HOSTS="1 2 3"
   hosts_up ks
-  store_begin
+  store_begin old new
+  wait_until "the store has a bucket" 60 s3 old --request PUT "$(endpoint)/backups"
   chat_begin
   age-keygen -o "$HOSTS_DIR/key" 2>/dev/null
   for n in $HOSTS; do
@@ -45,29 +46,27 @@ install_package() {
 
 endpoint() { echo "http://$(address 254):8333"; }
 
-# Lets the store accept only the keys with these names.
-accept_keys() {
-  jq --null-input '{identities: [$ARGS.positional[] | {name: ., credentials: [{accessKey: ., secretKey: "xyzzy-\(.)"}], actions: ["Admin", "Read", "Write", "List"]}]}' \
-    --args "$@" >"$HOSTS_DIR/keys.json"
-  [[ ! -e $HOSTS_DIR/gateway.pid ]] || kill -HUP "$(<"$HOSTS_DIR/gateway.pid")"
-}
-
 # s3 KEY CURL_ARGUMENT...
 s3() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 --user "$1:xyzzy-$1" --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "${@:2}"; }
 
-# Starts SeaweedFS with the bucket "backups".
+# store_begin KEY...: starts SeaweedFS, or restarts it with its data, so that it accepts only the keys with these names.
 store_begin() {
   local weed
   # shellcheck source=/dev/null
   . "$REPO/scripts/lib/conda.bash"
   weed=$(conda_environment "$REPO" seaweedfs=4.18)/bin/weed
-  mkdir "$HOSTS_DIR/store"
-  accept_keys old new
+  if [[ -e $HOSTS_DIR/store.pid ]]; then
+    kill "$(<"$HOSTS_DIR/store.pid")"
+    wait_until "the store has stopped" 60 is_gone "$(<"$HOSTS_DIR/store.pid")"
+  fi
+  jq --null-input --args '{identities: [$ARGS.positional[] |
+    {name: ., credentials: [{accessKey: ., secretKey: "xyzzy-\(.)"}], actions: ["Admin", "Read", "Write", "List"]}]}' "$@" >"$HOSTS_DIR/keys.json"
+  mkdir --parents "$HOSTS_DIR/store"
   ip -n "$SWITCH" link set lo up
   ip netns exec "$SWITCH" "$weed" server -dir="$HOSTS_DIR/store" -ip="$(address 254)" -master.volumeSizeLimitMB=64 -volume.max=30 \
     -master.telemetry=false -s3 -s3.config="$HOSTS_DIR/keys.json" >"$HOSTS_DIR/store.log" 2>&1 3>&- &
-  echo $! >"$HOSTS_DIR/gateway.pid"
-  wait_until "the store has a bucket" 120 s3 old --request PUT "$(endpoint)/backups"
+  echo $! >"$HOSTS_DIR/store.pid"
+  wait_until "the store answers" 120 s3 "$1" "$(endpoint)/"
 }
 
 # Writes a value, and waits until the archived log has it. The index is appended to the file `points`.
@@ -139,7 +138,7 @@ is_revoked() { ! s3 "$1" "$(endpoint)/backups" >/dev/null; }
   echo "$output"
   [[ $status -eq 1 && $output == *"n3: write: "*SignatureDoesNotMatch* ]]
   on 1 konsulctl settings set backup.credentials=- <<<new:xyzzy-new
-  accept_keys new
+  store_begin new
   wait_until "the old keys are revoked" 30 is_revoked old
   for n in $HOSTS; do
     [[ $(leader_host) == "$n" ]] || wait_until "host $n leads" 30 on 1 konsulctl cluster transfer-leadership "n$n"

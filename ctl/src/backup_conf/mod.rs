@@ -124,7 +124,7 @@ impl BackupConf {
             return conf.with_environment(|_| true);
         }
         let is_stored = conf.is_stored;
-        let mut conf = conf.with_environment(|name| !(is_stored && stored::is_cluster_variable(name)));
+        let mut conf = conf.with_environment(|name| !(is_stored && is_cluster_variable(name)));
         for (name, value) in SERVICE_DEFAULTS {
             conf.values.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
@@ -160,7 +160,7 @@ impl BackupConf {
         }
         let unreadable = stored.unreadable.iter().map(|name| format!("this server cannot open {name}; set it again"));
         self.mistakes.extend(unreadable);
-        self.values.retain(|name, _| !stored::is_cluster_variable(name));
+        self.values.retain(|name, _| !is_cluster_variable(name));
         self.values.extend(stored::to_variables(stored));
         let value = |name| stored.values.get(name).cloned().unwrap_or_default();
         self.proxy_values = [settings::PROXY_URL, settings::PROXY_URL, settings::PROXY_EXCEPT].map(value);

@@ -112,7 +112,9 @@ fn wait_message(webhook: &Webhook, text: &str) {
 /// Waits until the node has a problem whose id begins like this, and returns its cause.
 fn wait_cause(node: &Node, id: &str) -> String {
     wait_until(&format!("{id} is a problem"), || {
-        let found: Problems = node.admin_request("GET", "/v1/cluster/problems", b"").unwrap().json();
+        let reply = node.admin_request("GET", "/v1/cluster/problems", b"").map_err(|error| format!("{error:?}"))?;
+        ensure(reply.status == 200, reply.to_string())?;
+        let found: Problems = reply.json();
         let problem = found.problems.iter().find(|problem| problem.id.starts_with(id));
         problem.map(|problem| problem.explanation.cause.clone()).ok_or_else(|| format!("{:?}", found.problems))
     })
@@ -179,8 +181,10 @@ fn a_new_destination_needs_a_recipient_and_the_archived_log_follows_it_without_a
     let recipient = String::from_utf8(key.stderr).unwrap().trim().rsplit(' ').next().unwrap().to_owned();
     server.run_ok(&format!("{} backup.recipient={recipient}", to(&encrypted)), "");
     put(server.node, "color", "red");
+    let entry: serde_json::Value = serde_json::from_str(&server.run_ok("kv get color --json", "")).unwrap();
+    let get = format!("snapshot get {} color --identity key --at-index {}", encrypted.display(), entry["ModifyIndex"]);
     wait_until("the new destination has the write", || {
-        let output = server.run(&format!("snapshot get {} color --identity key", encrypted.display()), "");
+        let output = server.run(&get, "");
         ensure(output.stdout.starts_with(b"red"), format!("{output:?}"))
     });
     server.run_ok("snapshot job saved", "");

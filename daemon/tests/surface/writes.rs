@@ -82,7 +82,8 @@ fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader:
         (Method::Post, "/v1/cluster/compare" | "/v1/cluster/upgrade") => None,
         // Members always refuse these requests.
         (Method::Post, "/v1/cluster/init" | "/v1/cluster/join") => None,
-        (Method::Post, "/v1/cluster/restart-turn") => None,
+        (Method::Post, "/v1/cluster/restart-turn" | "/v1/cluster/settings/import") => None,
+        (Method::Put, "/v1/cluster/settings") => Some(br#"{"unset":["proxy.url"]}"#.to_vec()),
         // The request names no existing member, so that nothing changes.
         (Method::Post, "/v1/operator/raft/transfer-leader") => {
             path += "?id=nobody";
@@ -253,6 +254,8 @@ fn check_other_routes(node: &Node, leader: &Node) {
                 // It may be another node's turn.
                 "/v1/cluster/restart-turn" => &[200, 409],
                 "/v1/kv/{key}" => &[200, 404],
+                // No service would read the files.
+                "/v1/cluster/settings/import" => &[409],
                 // The node is already in a cluster.
                 "/v1/cluster/init" | "/v1/cluster/join" => &[409],
                 // The cluster has no CA of its own.
