@@ -19,7 +19,7 @@ pub const RESTART_TURN_PREFIX: &str = "konsul/restarts/";
 /// The value of a rollout lock.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RolloutRecord {
-    /// The name of the holder.
+    /// The name of the holder. It has to come first, because the state machine looks for it there when a grant ends.
     pub host: String,
     /// The number of instances that have to work on that host after the change.
     pub working: u64,

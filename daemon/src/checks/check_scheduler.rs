@@ -201,7 +201,7 @@ impl CheckScheduler {
         }
         let until_maintenance_ends = maintenance::end_overdue(&self.host_checks, &host).await?;
         // The written definitions have checks to start, and there may be more definitions to write.
-        Ok(if writes > 0 { Duration::ZERO } else { until_maintenance_ends.min(POLL_INTERVAL) })
+        Ok(if writes > 0 { Duration::ZERO } else { until_maintenance_ends.min(self.registrar.poll_interval()) })
     }
 
     /// Stops the checks of this part for which `is_over` returns true. `None` stands for all checks.

@@ -19,6 +19,7 @@ use konsul_state::{
     CatalogWrite, Check, CheckStatus, Deregistration, HostRows, Node, Registration, RegistrationOrigin, Row, Service,
 };
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Number of concurrent writes. Concurrent writes share entries in the log of the cluster.
@@ -29,6 +30,8 @@ const DEREGISTERED_CREATE_INDEX: u64 = 0;
 const WRITES_PER_PASS_MAX: usize = 512;
 /// Maximum size of the list of mistakes in the catalog.
 const ERROR_OUTPUT_BYTES_MAX: usize = 4096;
+/// The pause before a definition that lacked a grant is tried again. Such an attempt adds nothing to the log of the cluster.
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Writes the definitions in files to the catalog.
 pub(super) struct DefinitionRegistrar {
@@ -50,6 +53,7 @@ struct Refusal {
     why: String,
     /// The time of the next attempt.
     retry_at: Instant,
+    retry_delay: Duration,
 }
 
 /// The services and checks of the host in the catalog, by id.
@@ -64,6 +68,8 @@ enum Outcome {
     Unchanged,
     Written,
     Refused(String),
+    /// The host lacks a grant.
+    Denied(String),
 }
 
 impl CatalogRows<'_> {
@@ -180,6 +186,11 @@ impl DefinitionRegistrar {
         Ok(usize::from(self.record_outcome(key, &outcome)))
     }
 
+    /// Returns the longest pause between two passes.
+    pub(super) fn poll_interval(&self) -> Duration {
+        self.refusal_by_definition.values().map(|refusal| refusal.retry_delay).min().unwrap_or(POLL_INTERVAL)
+    }
+
     fn is_attempt_due(&self, key: &str) -> bool {
         self.refusal_by_definition.get(key).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
     }
@@ -205,7 +216,7 @@ impl DefinitionRegistrar {
                 let outcome = outcome?;
                 self.record_outcome(format!("service {id}"), &outcome);
                 let create_index = match outcome {
-                    Outcome::Refused(_) => continue,
+                    Outcome::Refused(_) | Outcome::Denied(_) => continue,
                     Outcome::Unchanged => rows.create_index(id),
                     Outcome::Written => {
                         writes += 1;
@@ -311,14 +322,19 @@ impl DefinitionRegistrar {
     /// Records a refusal, or forgets an earlier one. Returns whether the catalog now has the definition. A refused definition is tried
     /// again only after a pause, because each attempt is an entry in the log of the cluster.
     fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
-        let Outcome::Refused(why) = outcome else {
-            self.refusal_by_definition.remove(&what);
-            return true;
+        let (why, retry_delay) = match outcome {
+            Outcome::Refused(why) => (why, POLL_INTERVAL),
+            Outcome::Denied(why) => (why, DENIED_RETRY_DELAY),
+            Outcome::Unchanged | Outcome::Written => {
+                self.refusal_by_definition.remove(&what);
+                return true;
+            }
         };
         if !self.refusal_by_definition.contains_key(&what) {
             tracing::warn!(what, why, "the catalog refused a definition from a file; the node tries again");
         }
-        self.refusal_by_definition.insert(what, Refusal { why: why.clone(), retry_at: Instant::now() + POLL_INTERVAL });
+        self.refusal_by_definition
+            .insert(what, Refusal { why: why.clone(), retry_at: Instant::now() + retry_delay, retry_delay });
         false
     }
 
@@ -367,9 +383,8 @@ impl DefinitionRegistrar {
         let registration = Registration { node, skip_node_update: true, service, checks, replace_checks: false };
         match self.host_catalog.catalog.write(&CatalogWrite::Register(registration)).await {
             Ok(_) => Ok(Outcome::Written),
-            Err(why @ (CatalogError::Refused(_) | CatalogError::PermissionDenied { .. })) => {
-                Ok(Outcome::Refused(why.to_string()))
-            }
+            Err(why @ CatalogError::Refused(_)) => Ok(Outcome::Refused(why.to_string())),
+            Err(why @ CatalogError::PermissionDenied { .. }) => Ok(Outcome::Denied(why.to_string())),
             Err(error) => Err(error.into()),
         }
     }

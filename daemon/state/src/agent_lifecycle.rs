@@ -61,7 +61,7 @@ pub(crate) fn has_joined(w: &Writes<'_>, name: &str, spki: &[u8; 32]) -> Result<
 fn clear(w: &mut Writes<'_>, index: Index, name: &str) -> Result<bool, StateError> {
     let known = rows::get::<AgentHost<'_>>(&w.tables, &w.txn, AGENTS, &rows::key(&[name]))?;
     let Some(token) = known.map(|row| row.value.token_id()) else { return Ok(false) };
-    grant::revoke_all(w, index, token)?;
+    grant::revoke_all(w, index, name, token)?;
     remove_node(w, index, name)?;
     Ok(true)
 }

@@ -3,7 +3,7 @@
 //! The name of a granted application is reserved: other agents may not register a service with it. The reservation ends when an operator
 //! withdraws the last grant. It outlasts the removal of hosts, so that no other agent takes the place of a dead one.
 
-use crate::acl::{self, AclToken, HostTokenId, Level, Permissions, Resource, Rule};
+use crate::acl::{self, AclToken, HostTokenId, Level, Permissions, ROLLOUT_LOCK_PREFIX, Resource, Rule};
 use crate::agent_host::AgentHost;
 use crate::audit::{self, AUDIT_TEXT_BYTES_MAX, AuditEvent, invalid_text_reason};
 use crate::catalog::remove_instances;
@@ -15,7 +15,7 @@ use crate::rows::{self, empty_or_invalid_name_reason};
 use crate::schema::{ACL_TOKENS, AGENTS, NODES, RECORDS};
 use crate::version::VERSION_OF_SAFE_DEFAULTS;
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError, View, cluster_record, session};
+use crate::{Index, KvWrite, Outcome, StateError, View, cluster_record, kv, session};
 use std::collections::BTreeSet;
 
 /// The largest number of applications of one host.
@@ -133,6 +133,7 @@ fn withdraw(w: &mut Writes<'_>, index: Index, host: &AgentHost<'_>, apps: &[&str
             let keys = Permissions::from_rules(&acl::key_rules(app).collect::<Vec<Rule>>());
             let is_key_of_app = |key: &[u8]| keys.allows(Resource::Key, key, Level::Write);
             session::end_holders_on_node(w, index, host.name, host.token_id().accessor(), is_key_of_app)?;
+            release_rollout_lock(w, index, host.name, app)?;
             set_host_count(w, index, app, others)?;
             is_changed = true;
         }
@@ -149,9 +150,22 @@ fn withdraw(w: &mut Writes<'_>, index: Index, host: &AgentHost<'_>, apps: &[&str
     Ok(is_changed)
 }
 
+/// Deletes the rollout lock of an application if it names this host. That lock has no session, and the host can no longer release it.
+fn release_rollout_lock(w: &mut Writes<'_>, index: Index, host: &str, app: &str) -> Result<(), StateError> {
+    let key = format!("{ROLLOUT_LOCK_PREFIX}{app}");
+    let holder = format!(r#"{{"host":"{host}""#);
+    let names_host =
+        |value: &[u8]| value.get(..holder.len()).is_some_and(|it| it.eq_ignore_ascii_case(holder.as_bytes()));
+    if kv::get(&w.tables, &w.txn, key.as_bytes())?.is_some_and(|(_, value)| names_host(value)) {
+        kv::write(w, index, &KvWrite::Delete { key: key.as_bytes() })?;
+    }
+    Ok(())
+}
+
 /// Revokes the grants of a host that leaves the cluster, or loses its name to another one.
-pub(crate) fn revoke_all(w: &mut Writes<'_>, index: Index, token: HostTokenId) -> Result<(), StateError> {
+pub(crate) fn revoke_all(w: &mut Writes<'_>, index: Index, host: &str, token: HostTokenId) -> Result<(), StateError> {
     for app in granted_apps(w, token)? {
+        release_rollout_lock(w, index, host, &app)?;
         let hosts = host_count(w, &app)?.unwrap_or(0);
         set_host_count(w, index, &app, hosts.saturating_sub(1))?;
     }

@@ -4,6 +4,7 @@ use crate::support::agents::{join, servers, token_of};
 use crate::support::http::Reply;
 use crate::support::wait::ensure;
 use crate::support::{Node, konsulctl, send_as, send_without_sudo, wait_until};
+use konsul_api::kv::RolloutRecord;
 use serde_json::{Value, json};
 use std::thread;
 
@@ -59,6 +60,8 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
     assert!(root_gets(web, &format!("PUT /v1/kv/konsul/locks/web?acquire={session}"), "", 200).is_true());
     root_gets(other, &format!("PUT /v1/session/destroy/{session}"), "", 403);
 
+    let rollout = serde_json::to_string(&RolloutRecord { host: web.name.clone(), working: 1 }).unwrap();
+    root_gets(web, "PUT /v1/kv/konsul/restarts/web", &rollout, 200);
     let listed = root_gets(web, "GET /v1/kv/web/?recurse", "", 200);
     let watch = format!("GET /v1/kv/web/?recurse&index={}", listed.header("X-Consul-Index").unwrap());
     thread::scope(|scope| {
@@ -67,6 +70,7 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
     });
     root_gets(web, &format!("GET {read}"), "", 403);
     root_gets(web, &format!("PUT /v1/session/renew/{session}"), "", 404);
+    root_gets(server, "GET /v1/kv/konsul/restarts/web", "", 404);
     root_gets(web, "PUT /v1/kv/worker/a", "1", 200);
     let hosts: Vec<Value> = send_as(server, &management, "GET /v1/cluster/nodes", "").json();
     assert_eq!(hosts.iter().find(|host| host["name"] == web.name.as_str()).unwrap()["apps"], json!(["worker"]));

@@ -11,8 +11,9 @@ use crate::{StreamHash, rows};
 
 /// The beginning of the accessors of host tokens.
 const ACCESSOR_PREFIX: [u8; 6] = *b"host\0\0";
+pub(crate) const ROLLOUT_LOCK_PREFIX: &str = "konsul/restarts/";
 /// The prefixes of the keys that standby pairs, rollouts and jobs lock. The name of the application follows.
-const LOCK_PREFIXES: [&str; 3] = ["konsul/locks/", "konsul/restarts/", "jobs/"];
+const LOCK_PREFIXES: [&str; 3] = ["konsul/locks/", ROLLOUT_LOCK_PREFIX, "jobs/"];
 
 /// Identifies the token of an agent, whether it exists or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

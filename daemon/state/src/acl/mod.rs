@@ -33,7 +33,7 @@ pub use view::{
 };
 pub use write::AclWrite;
 
-pub(crate) use host_token::{host_token, key_rules};
+pub(crate) use host_token::{ROLLOUT_LOCK_PREFIX, host_token, key_rules};
 pub(crate) use permission_check::{
     EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, TAG_ACL_CHECKED_WITH_BASIS, is_check_current,
     record_acl_change,

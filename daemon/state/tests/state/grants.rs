@@ -3,8 +3,8 @@
 use crate::agents::{Log, token};
 use konsul_state::{
     AclToken, AclWrite, CatalogWrite, Command, CreateJoinToken, FormCluster, HOST_APPS_MAX, HostTokenId,
-    JOIN_TOKEN_USES_UNLIMITED, JoinRole, Level, Node, Outcome, Proposal as _, Registration, ResolvedToken, Resource,
-    Service, VERSION_OF_SAFE_DEFAULTS, View, WriteGrants,
+    JOIN_TOKEN_USES_UNLIMITED, JoinRole, KvWrite, Level, Node, Outcome, Proposal as _, Registration, ResolvedToken,
+    Resource, Service, VERSION_OF_SAFE_DEFAULTS, View, WriteGrants,
 };
 
 /// Returns a cluster whose join token grants these applications, with the agents n4 and n5. Their keys are 4 and 5.
@@ -101,6 +101,21 @@ fn a_withdrawal_removes_the_instance_of_its_host_and_the_last_one_frees_the_name
     change(&log, 5, false, &["web"]);
     assert_eq!(hosts(), ["n5"]);
     assert!(!view(&log).is_reserved_for_app("web").unwrap());
+}
+
+#[test]
+fn a_host_that_loses_its_grant_loses_its_own_rollout_lock() {
+    let key = b"konsul/restarts/web";
+    for (holder, is_released) in [("n4", true), ("N4", true), ("n5", false), ("n44", false)] {
+        for is_removed in [false, true] {
+            let log = cluster("web");
+            let value = format!(r#"{{"host":"{holder}","working":1}}"#);
+            log.apply(&Command::Kv(KvWrite::Set { key, value: value.as_bytes(), flags: 0 }));
+            let outcome = if is_removed { log.remove("n4").0 } else { change(&log, 4, false, &["web"]) };
+            assert_eq!(outcome, Outcome::Written(true));
+            assert_eq!(view(&log).kv_get(key).unwrap().0.is_none(), is_released, "{holder} {is_removed}");
+        }
+    }
 }
 
 #[test]
