@@ -1,19 +1,20 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2030,SC2031 # each test is a subshell
 # `konsulctl unit` with Debian's units, mistakes and interruptions. Host 1 is a server, and host 2 an agent with the applications.
-# `scripts/test applications` runs it.
+# Host 3 is an agent with another application. `scripts/test applications` runs it.
 
 load hosts
 load fleet
 load recipes
 
 setup_file() {
-  export HOSTS="1 2"
+  export HOSTS="1 2 3"
   hosts_up ku
   export PAGE_OF_RECIPES=$REPO/daemon/docs/applications.md
   on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
   on 1 konsulctl cluster generate-token --role agent --apps web,dump,cache | on 2 konsulctl cluster join -
+  on 1 konsulctl cluster generate-token --role agent --apps shop | on 3 konsulctl cluster join -
   on 1 konsulctl kv put web/health fine
   on 2 useradd --system web
   put_unit 2 web User=web ProtectSystem=strict 'ExecStart=python3 -m http.server --directory /etc/web/settings 8080'
@@ -52,6 +53,7 @@ is_unchanged() { [[ $(unit "$@" --json | jq .changed) == false ]]; }
     diff <(page_file "$path") <(on 2 tail --lines=+2 "$path")
   done
   [[ $(unit "${WEB[@]}") == "unchanged: web is in DNS with $(address 2), port 8080" ]]
+  [[ $(unit "${WEB[@]:0:6}" --dry-run) == *"the files no longer follow the keys"* ]]
   on 2 systemctl restart web
   wait_logged 2 "clients have had 5s to leave web" web.service
   unit remove web
@@ -117,6 +119,10 @@ is_unchanged() { [[ $(unit "$@" --json | jq .changed) == false ]]; }
   refused "has no OnCalendar=" once dump --unit systemd-tmpfiles-clean
   refused "sudo konsulctl nodes allow n2 nginx" service nginx --settings /etc/nginx/settings
   refused "sudo konsulctl nodes allow n2 nginx" standby nginx
+  refused "sudo konsulctl nodes allow n2 shop" service shop --unit nginx --port 80
+  put_unit 2 dropping 'ExecStart=setpriv --reuid web sleep infinity'
+  on 2 systemctl start dropping
+  refused "add --owner web" service web --unit dropping --settings /etc/dropping/settings
   refused "name a new or empty directory" service web --settings /etc/nginx
   refused "omit --server" service web --server "$(address 1):8500"
   echo 'service {' | put_file 2 /etc/konsul/services.d/broken.hcl
@@ -136,9 +142,8 @@ is_unchanged() { [[ $(unit "$@" --json | jq .changed) == false ]]; }
 }
 
 @test "a running unit becomes a pair by its alias, and is stopped before it loses its guard" {
-  run unit standby cache --unit redis --port 6379
-  echo "$output"
-  [[ $status == 0 && $output == *"accepts connections only on localhost"* ]]
+  refused "accepts connections only on localhost" standby cache --unit redis --port 6379
+  unit standby cache --unit redis --port 6379 --address 127.0.0.1
   on 2 systemctl is-active konsul-failover@redis-server
   on 1 konsulctl kv get konsul/locks/cache --json | jq --exit-status .Session
   refused "keeps redis-server.service under a lock" service cache --unit redis --port 6379

@@ -1,7 +1,7 @@
 //! Waits until systemd and the catalog show that an application works, or explains why they do not.
 
 use super::{
-    preconditions::accepts_connections,
+    preconditions::loopback_only_reason,
     recipe::{job_holder, pair_holder, watch_unit},
     request::Host,
     systemd::{Unit, journal_of},
@@ -183,7 +183,7 @@ async fn observe_instance(name: &str, host: &Host) -> anyhow::Result<Observation
     }
     let active = instances.iter().find(|it| InstanceState::of(&it.checks).is_active());
     Ok(match (state, active) {
-        (InstanceState::Passing | InstanceState::Warning, _) => Observation::Reached(describe_active(own).await),
+        (InstanceState::Passing | InstanceState::Warning, _) => observe_active(own).await,
         (InstanceState::Standby, Some(active)) => {
             Observation::Reached(format!("this host is a standby of {name}, which runs on {}", active.node.node))
         }
@@ -212,18 +212,16 @@ fn with_output(recorded: &Check, newest: Option<Check>) -> Check {
     }
 }
 
-/// The checks use the loopback address, so this also tries the address that clients get.
-async fn describe_active(own: &Instance) -> String {
+async fn observe_active(own: &Instance) -> Observation {
     let service = &own.service;
     let name = &service.service;
     let port = service.port;
     let address = if service.address.is_empty() { &own.node.address } else { &service.address };
     if port == 0 {
-        return format!("{name} is in DNS with {address}");
+        return Observation::Reached(format!("{name} is in DNS with {address}"));
     }
-    let state = format!("{name} is in DNS with {address}, port {port}");
-    if !accepts_connections(address, port).await && accepts_connections("localhost", port).await {
-        return format!("{state}, but accepts connections only on localhost; let it listen on that address, too");
+    match loopback_only_reason(name, address, port).await {
+        Some(why) => Observation::Failed(why),
+        None => Observation::Reached(format!("{name} is in DNS with {address}, port {port}")),
     }
-    state
 }

@@ -146,6 +146,12 @@ pub(crate) async fn plan_setup(request: &Request, host: &Host, is_unfinished: bo
     let has_other_checks = wanted.service.as_ref().is_some_and(|file| !present.contains(file));
     let mut planner = Planner { plan: Plan::default(), present, is_unfinished };
     planner.plan.notes = check_request(request, &target, &planner, has_other_checks, host).await?;
+    if obsolete.iter().any(|file| file.path == files::watch_path(name)) {
+        planner
+            .plan
+            .notes
+            .push(format!("warning: without --settings, the files no longer follow the keys below {name}/"));
+    }
     if !obsolete.is_empty() {
         planner.remove(name, &obsolete, host)?;
     }
@@ -249,6 +255,9 @@ async fn check_request(
     let mut notes = Vec::new();
     if let Some(settings) = &request.settings {
         require::check_settings(settings, service)?;
+        if settings.owner.is_none() && service.get("User").is_empty() && !service.is("DynamicUser") {
+            notes.extend(check_root_settings(service, planner.has(&files::watch_path(name)))?);
+        }
         if !require::check_access(name, &format!("{name}/"), None, host).await? {
             notes.push(format!("there are no keys below {name}/ yet; `konsulctl kv put {name}/FILE` creates a file"));
         }
@@ -275,6 +284,9 @@ async fn check_request(
     if !planner.has(&files::service_path(name, &host.services_dir)) && !planner.is_unfinished {
         require::check_unregistered(name, host).await?;
     }
+    if has_other_checks {
+        require::check_unreserved(name, host).await?;
+    }
     // An application may get its port from the settings, which it does not have yet.
     let awaits_settings = request.settings.is_some() && !planner.has(&files::watch_path(name));
     if let Some(probe) = &endpoint.probe
@@ -283,8 +295,24 @@ async fn check_request(
         && !awaits_settings
     {
         require::check_port(probe, service).await?;
+        if let (None, Some(port)) = (&endpoint.address, endpoint.port) {
+            require::check_reachable(name, port, host).await?;
+        }
     }
     Ok(notes)
+}
+
+/// Checks settings that will belong to root, and returns a note. Only a running application shows whether it changes its user. Once it
+/// has a watch, it may have started with such files, so it is not refused.
+fn check_root_settings(service: &Unit, has_watch: bool) -> anyhow::Result<Option<String>> {
+    match require::changed_user_advice(service) {
+        Some(advice) if has_watch => Ok(Some(format!("warning: {advice}"))),
+        Some(advice) => Err(precondition_error(advice)),
+        None if service.is_active() => Ok(None),
+        None => {
+            Ok(Some(format!("only root can read the settings; if {} changes its user, add --owner USER", service.id())))
+        }
+    }
 }
 
 fn plan_settings(planner: &mut Planner, name: &str, files: &[OwnFile]) -> anyhow::Result<()> {

@@ -15,8 +15,9 @@ use crate::{
 };
 use anyhow::Context as _;
 use hyper::{StatusCode, header::HeaderValue};
-use nix::unistd::User;
-use std::{fs, path::Path, time::Duration};
+use konsul_api::catalog::{NodeOverview, NodeServices};
+use nix::unistd::{Uid, User};
+use std::{fs, net::UdpSocket, path::Path, time::Duration};
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep, timeout},
@@ -217,7 +218,44 @@ pub(super) fn check_settings(settings: &Settings, service: &Unit) -> anyhow::Res
     Ok(())
 }
 
-pub(super) async fn accepts_connections(host: &str, port: u16) -> bool {
+/// Returns the advice for an application that has changed from root to another user, and so may be unable to read root's files.
+pub(super) fn changed_user_advice(service: &Unit) -> Option<String> {
+    let status = fs::read_to_string(format!("/proc/{}/status", service.get("MainPID"))).ok()?;
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    let effective = Uid::from_raw(ids.split_whitespace().nth(1)?.parse().ok()?);
+    if effective.is_root() {
+        return None;
+    }
+    let user = User::from_uid(effective).ok().flatten().map_or_else(|| effective.to_string(), |user| user.name);
+    Some(format!(
+        "{} changes to the user {user}, which cannot read the settings of root; add --owner {user}, or --owner root if it \
+         reads them first",
+        service.id()
+    ))
+}
+
+/// Returns why clients cannot use this address of the host although the checks pass, which use the loopback address. Behind NAT, the
+/// host does not have the address, and cannot try it.
+pub(super) async fn loopback_only_reason(name: &str, address: &str, port: u16) -> Option<String> {
+    let is_own_address = UdpSocket::bind((address, 0)).is_ok();
+    let is_hidden =
+        is_own_address && !accepts_connections(address, port).await && accepts_connections("localhost", port).await;
+    is_hidden.then(|| {
+        format!(
+            "{name} accepts connections only on localhost, but clients would get {address}; let it listen on that address, or add \
+             --address 127.0.0.1"
+        )
+    })
+}
+
+/// Checks that a running application accepts connections at the address of the host.
+pub(super) async fn check_reachable(name: &str, port: u16, host: &Host) -> anyhow::Result<()> {
+    let path = ApiPath::of_object("/v1/catalog/node-services/", &fetch_host_name(&host.client).await?);
+    let Some(node) = host.client.get::<NodeServices>(path).await?.node else { return Ok(()) };
+    loopback_only_reason(name, &node.address, port).await.map_or(Ok(()), refuse)
+}
+
+async fn accepts_connections(host: &str, port: u16) -> bool {
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await, Ok(Ok(_)))
 }
 
@@ -248,6 +286,15 @@ pub(super) async fn check_unregistered(id: &str, host: &Host) -> anyhow::Result<
          `konsulctl services deregister {id}`",
         host.services_dir.display()
     ))
+}
+
+/// Checks that this host has the grant for a service, if other hosts have it. Otherwise the cluster would refuse the registration.
+pub(super) async fn check_unreserved(name: &str, host: &Host) -> anyhow::Result<()> {
+    let hosts: Vec<NodeOverview> = host.client.get("/v1/cluster/nodes").await?;
+    if hosts.iter().any(|other| other.apps.iter().any(|app| app == name)) {
+        check_access(name, &format!("{name}/"), None, host).await?;
+    }
+    Ok(())
 }
 
 /// Checks that the units of the application may read this key or prefix, and returns whether it exists. A holder unit uses the token file

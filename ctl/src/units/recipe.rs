@@ -73,7 +73,14 @@ fn service_block(name: &str, endpoint: &Endpoint, units: &[&str]) -> String {
 /// Returns the drop-in that lets a start wait until the application answers, and a stop until clients have left.
 pub(super) fn service_drop_in(name: &str, service: &Unit, files: &[UnitFile], wait: Option<String>) -> OwnFile {
     let mut lines = vec!["[Service]".to_owned()];
-    lines.extend(wait.map(|command| format!("ExecStartPost={command}")));
+    if let Some(command) = wait {
+        lines.push(format!("ExecStartPost={command}"));
+        // By default, a start script has no time limit, so the wait for a broken application would never end.
+        let has_limit = earlier_assignments(files).any(|(name, _)| name == "TimeoutSec" || name == "TimeoutStartSec");
+        if service.get("Type") == "oneshot" && !has_limit {
+            lines.push("TimeoutStartSec=90s".to_owned());
+        }
+    }
     let own_stops = stop_commands(files);
     if !own_stops.is_empty() {
         lines.push("# The drain has to come first, so the unit's own lines are cleared and repeated.".to_owned());
@@ -152,7 +159,7 @@ pub(super) fn settings_files(request: &Request, settings: &Settings, service: &U
         let command = match request.form {
             // A correction has to start what the bad value has broken, but not what an operator has stopped.
             Form::Service(_) => format!(
-                "if systemctl --quiet is-failed {unit}; then systemctl restart {unit}; else systemctl {verb} {unit}; fi"
+                "if systemctl --quiet is-failed {unit}; then systemctl reset-failed {unit}; systemctl restart {unit}; else systemctl {verb} {unit}; fi"
             ),
             Form::Standby(_) | Form::Once => format!("systemctl {verb} {unit}"),
         };
@@ -208,6 +215,17 @@ mod tests {
         assert!(first.text.ends_with(&expected), "{}", first.text);
         files.insert(2, unit_file(DROP_IN, &first.text));
         assert_eq!(service_drop_in("web", &service, &files, None), first);
+    }
+
+    #[test]
+    fn the_wait_after_a_start_script_has_a_time_limit() {
+        for (kind, lines, expected) in
+            [("oneshot", "", true), ("oneshot", "TimeoutSec=5min", false), ("simple", "", false)]
+        {
+            let service = Unit::parse(&format!("Id=a.service\nType={kind}"));
+            let file = service_drop_in("a", &service, &[unit_file("a.service", lines)], Some("wait".to_owned()));
+            assert_eq!(file.text.contains("TimeoutStartSec=90s"), expected, "{kind} {lines}");
+        }
     }
 
     #[test]
