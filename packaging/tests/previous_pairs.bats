@@ -127,6 +127,9 @@ move_all_and_back() {
 
 @test "a restart keeps each service on its host, and holders of both versions hand over" {
   restart_in_place 2
+  # The old server ignores the request for a lease, so a lock delay has to cover the stop.
+  admin_get "session/info/$(session_of keyed/lock)" | jq --exit-status '.[0].LockDelay == 24e9'
+  [[ $(keys_of 2 keyed) == keyed/lock ]]
   move_all_and_back
 }
 

@@ -61,6 +61,9 @@ pub struct SessionCreated {
     /// The id of the session, a UUID.
     #[serde(rename = "ID")]
     pub id: String,
+    /// Confirms that the session is a lease. Consul and Konsul 1.1.0 ignore that field of the request.
+    #[serde(rename = "Lease", default, skip_serializing_if = "std::ops::Not::not")]
+    pub lease: bool,
 }
 
 /// `GET /v1/cluster/sessions`: a page of sessions in the order of their ids, with the time at which each one expires.

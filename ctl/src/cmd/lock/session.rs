@@ -145,39 +145,47 @@ impl<'c> Session<'c> {
     }
 
     async fn create(&self) -> anyhow::Result<()> {
-        let created = match self.create_with_lease_rule().await {
-            // A server of 1.1.0 refuses the unknown member.
-            Err(error) if error.reason() == Some(ErrorReason::ClusterVersionTooOld) || error.status() == Some(400) => {
-                let ttl = in_seconds(self.lease.session_ttl_with_lock_delay());
-                self.has_lease_rule.set(false);
-                self.create_with(json!({ "TTL": ttl, "LockDelay": in_seconds(self.lease.lock_delay()) })).await
-            }
-            created => created,
-        };
-        created.context("create a session")
-    }
-
-    async fn create_with_lease_rule(&self) -> Result<(), ClientError> {
-        self.create_with(json!({ "TTL": in_seconds(self.lease.session_ttl()), "Lease": true })).await?;
-        self.has_lease_rule.set(true);
+        if self.create_with_lease_rule().await.context("create a session")? {
+            return Ok(());
+        }
+        let ttl = in_seconds(self.lease.session_ttl_with_lock_delay());
+        let wanted = json!({ "TTL": ttl, "LockDelay": in_seconds(self.lease.lock_delay()) });
+        let created = self.create_with(wanted).await.context("create a session")?;
+        self.id.replace(created.id);
+        self.has_lease_rule.set(false);
         Ok(())
     }
 
-    async fn create_with(&self, mut wanted: Value) -> Result<(), ClientError> {
+    /// Continues with a new session that is a lease, and returns whether the cluster supports that.
+    async fn create_with_lease_rule(&self) -> Result<bool, ClientError> {
+        let wanted = json!({ "TTL": in_seconds(self.lease.session_ttl()), "Lease": true });
+        let created = match self.create_with(wanted).await {
+            Err(error) if error.reason() == Some(ErrorReason::ClusterVersionTooOld) => return Ok(false),
+            created => created?,
+        };
+        // A server of 1.1.0 ignores the unknown member, and gives the session a lock delay that does not cover a stop.
+        if !created.lease {
+            self.destroy(&created.id).await;
+            return Ok(false);
+        }
+        self.id.replace(created.id);
+        self.has_lease_rule.set(true);
+        Ok(true)
+    }
+
+    async fn create_with(&self, mut wanted: Value) -> Result<SessionCreated, ClientError> {
         wanted["Name"] = json!(self.name);
         // The session has no checks, so that a restart of the answering server does not end it.
         wanted["NodeChecks"] = json!([]);
         // If the response is lost, the session that was created expires by itself.
         let request = ApiRequest::put("/v1/session/create").bytes(wanted.to_string());
-        let created: SessionCreated = self.context.client.send_for_json(&request).await?;
-        self.id.replace(created.id);
-        Ok(())
+        self.context.client.send_for_json(&request).await
     }
 
     /// Replaces a session from before the upgrade was finalized, if that is possible now. It must hold no lock.
     pub(super) async fn ask_for_lease_rule(&self) {
         let former = self.id();
-        if !self.has_lease_rule() && self.create_with_lease_rule().await.is_ok() {
+        if !self.has_lease_rule() && matches!(self.create_with_lease_rule().await, Ok(true)) {
             self.destroy(&former).await;
         }
     }

@@ -199,7 +199,9 @@ impl Waiter<'_> {
     async fn follow_service(&mut self, pair: &Pair) -> anyhow::Result<()> {
         if let Some(own) = &pair.own {
             let key = key_of(&own.service_name);
-            if self.keys.current() != Some(&key) && self.progress.refused.as_ref() != Some(&key) {
+            // Until the upgrade is finalized, a holder of 1.1.0 may follow this one, and continues only one key.
+            let may_add_key = self.session.has_lease_rule() || self.keys.current().is_none();
+            if may_add_key && self.keys.current() != Some(&key) && self.progress.refused.as_ref() != Some(&key) {
                 match self.require_permission(&key).await {
                     Ok(()) => self.keys.adopt(&key),
                     // No host forgets a key before this one has reported the new one, so the pair keeps a common key.

@@ -101,7 +101,8 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     let wanted = NewSession::parse(&body, request.node_name)?;
     let session =
         wanted.validate(id.into_bytes(), context.cluster.session_ttl_min).map_err(ApiError::refused_with_500)?;
-    if session.is_lease {
+    let is_lease = session.is_lease;
+    if is_lease {
         let consensus = &context.cluster.consensus;
         consensus.require_cluster_version(VERSION_OF_SAFE_DEFAULTS).map_err(ApiError::conflict_if_refused)?;
     }
@@ -110,7 +111,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     }
     let may_create = |guard: &AclGuard, _: &View| authorize_write(guard, wanted.node());
     context.client_proposer(request).propose(&SessionWrite::Create(session), may_create).await?;
-    Ok(request.respond_json(&SessionCreated { id: id.to_string() }))
+    Ok(request.respond_json(&SessionCreated { id: id.to_string(), lease: is_lease }))
 }
 
 /// Destroys a session. Also returns true if it does not exist, as Consul does.
