@@ -380,6 +380,8 @@ impl<'c> Notifier<'c> {
         let is_leader = leader.id == status.node.id;
         match client.get::<Problems>(PROBLEMS_PATH).await {
             Ok(mut found) => {
+                // The receiver would learn of its own failure only after that has ended.
+                found.problems.retain(|problem| problem.reason != Some(ProblemReason::NotificationsRefused));
                 // Ids contain names, and the record has a limit.
                 for problem in &mut found.problems {
                     problem.id = one_line(&problem.id);
