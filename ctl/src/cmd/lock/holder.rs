@@ -27,7 +27,10 @@ use konsul_api::unit_report::{UnitReport, UnitState};
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 use std::{cell::Cell, env, fs, future::pending, io, os::unix::fs::symlink, path::PathBuf, time::Duration};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 /// How long a service may stop without its lock, before it is killed.
 const STOP_TIME: Duration = Duration::from_secs(12);
@@ -35,7 +38,7 @@ const STOP_TIME: Duration = Duration::from_secs(12);
 pub(super) const LEASE: Lease = Lease { trust: Duration::from_secs(11), stop_time: STOP_TIME };
 /// Interval between two notifications of the watchdog.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after the deadline systemd takes the holder for frozen, and runs the emergency stop.
+/// How late a notification may be, before systemd takes the holder for frozen and runs the emergency stop.
 const WATCHDOG_MARGIN: Duration = Duration::from_millis(500);
 /// Pause between two kills. After each, systemd may run another `ExecStop=` line.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -169,7 +172,10 @@ impl HolderUnit {
                 // There is no deadline, or it has passed.
                 Some(_) | None => timeout_max,
             };
-            let timeout = left.saturating_add(WATCHDOG_MARGIN).min(timeout_max);
+            // The emergency stop needs time to start, so it begins early unless the next notification would come too late for that.
+            let lead = WATCHDOG_INTERVAL + WATCHDOG_MARGIN;
+            let has_room = self.deadline.get().is_some() && left >= 2 * lead;
+            let timeout = if has_room { left - lead } else { left + WATCHDOG_MARGIN }.min(timeout_max);
             let microseconds = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
             // The notification has its own thread, because it blocks if systemd hangs, and then only this process can stop the service.
             let notify = move || sd_notify::notify(&[NotifyState::WatchdogUsec(microseconds), NotifyState::Watchdog]);
@@ -290,12 +296,24 @@ impl HolderUnit {
     /// Kills the processes of the service from this time on, or never.
     async fn kill_from(&self, kill_at: Option<Uptime>) -> ! {
         let Some(kill_at) = kill_at else { pending::<!>().await };
-        kill_at.sleep_until().await;
+        // A kill hardly waits for systemd, so it needs a recent state to spare an `ExecStopPost=` line on a busy host.
+        let follow_state = async {
+            loop {
+                sleep(POLL_INTERVAL).await;
+                self.service.state().await;
+            }
+        };
+        tokio::select! {
+            () = kill_at.sleep_until() => {}
+            never = follow_state => never,
+        }
         loop {
             if self.service.signal(Signal::KILL).await {
                 self.service.output.warn(&format!("{} has not stopped in time, and is killed", self.service.name));
             }
             sleep(KILL_INTERVAL).await;
+            // Only systemd starts further processes now, so there is time to ask it what they are.
+            drop(timeout(STOP_TIME, self.service.state()).await);
         }
     }
 

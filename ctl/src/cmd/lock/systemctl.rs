@@ -10,7 +10,7 @@ use crate::{
 };
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process};
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{HashMap, HashSet},
     fs,
     process::Command,
@@ -25,8 +25,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks whether its main process has ended.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a kill waits for systemd, which may be hanging.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a kill waits for systemd, which may be hanging. The next host may start a second after the deadline.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 const START_TIMEOUT_DEFAULT: Duration = Duration::from_secs(90);
 /// The code that is recorded for a command that could not be started, as in a shell.
 pub(super) const NOT_STARTED_CODE: u8 = 127;
@@ -49,11 +49,13 @@ pub(super) struct Service {
     pub(super) output: Output,
     /// The last control group that systemd has named, so that a kill does not depend on systemd.
     control_group: RefCell<String>,
+    /// The session of the `ExecStopPost=` line that was running at systemd's last answer.
+    cleanup_session: Cell<Option<Pid>>,
 }
 
 impl Service {
     pub(super) fn new(name: String, output: Output) -> Service {
-        Service { name, output, control_group: RefCell::default() }
+        Service { name, output, control_group: RefCell::default(), cleanup_session: Cell::new(None) }
     }
 
     /// Fails if systemd cannot run the service, so that this host does not take the lock from one that can.
@@ -71,6 +73,7 @@ impl Service {
                     if !state.get("ControlGroup").is_empty() {
                         self.control_group.replace(state.get("ControlGroup").to_owned());
                     }
+                    self.cleanup_session.set(state.cleanup_session());
                     return state;
                 }
                 Err(error) => self.output.warn(&format!("{error:#}; trying again")),
@@ -124,10 +127,8 @@ impl Service {
         let groups: HashSet<ProcessGroup> = processes.into_iter().filter_map(ProcessGroup::of_process).collect();
         // The state is read after the groups, so that an `ExecStopPost=` line that has just begun is either spared, or not among the
         // groups.
-        let spared_session = match timeout(ANSWER_TIMEOUT, self.state()).await {
-            Ok(state) => state.cleanup_session(),
-            Err(_elapsed) => None,
-        };
+        drop(timeout(ANSWER_TIMEOUT, self.state()).await);
+        let spared_session = self.cleanup_session.get();
         let mut has_signalled = false;
         for group in groups.into_iter().filter(|group| Some(group.session) != spared_session) {
             // A signal fails if its group has just ended.
