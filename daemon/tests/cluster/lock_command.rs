@@ -133,6 +133,21 @@ fn all_processes_of_a_command_end_when_its_holder_is_killed() {
 }
 
 #[test]
+fn a_background_job_keeps_the_lock_and_a_daemon_does_not() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let script = "exec 3<&0; cat <&3 & setsid sleep 600 & echo $$ $!; exit 5";
+    let (mut first, mut lines) = start_script(node, "jobs/a", script);
+    let line = lines.next().unwrap();
+    let (shell, daemon) = line.split_once(' ').unwrap();
+    wait_until("the script has ended", || ensure(!exists(shell), shell));
+    assert_eq!(lock(node, "jobs/a --try 1s", "true").output().unwrap().status.code(), Some(3));
+    drop(first.stdin.take());
+    assert_eq!(first.wait().unwrap().code(), Some(5));
+    kill_process(Pid::from_raw(daemon.parse().unwrap()).unwrap(), Signal::KILL).expect("the daemon still runs");
+}
+
+#[test]
 fn a_lock_can_have_several_holders() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

@@ -40,7 +40,8 @@ A resource that remembers the highest fencing token and refuses lower ones is pr
 the lock unnoticed.
 
 If the lock is lost, or konsulctl is killed or frozen, all processes of the command get SIGTERM, and after 8 seconds \
-SIGKILL. Signals are forwarded to the command.
+SIGKILL. Signals are forwarded to the command. The lock is kept until its background jobs have ended too, but not for a \
+daemon that has detached with setsid.
 
 For a systemd service, leave its ExecStart= as it is, and use `konsulctl unit standby` or `konsulctl unit once`. They \
 add a holder unit, which runs this command with --unit. After a lost lock, the service has 12 seconds to stop.

@@ -38,6 +38,11 @@ impl Descendants {
         }
     }
 
+    /// Returns whether a child still runs that has not become a daemon, which begins a session of its own.
+    pub(super) fn has_background_job(&self) -> bool {
+        self.running_children().into_iter().any(|child| session_of(&child.to_string()) == session_of("self"))
+    }
+
     /// Sends SIGTERM once to each child outside `signalled_group`. Returns whether any descendant is left.
     pub(super) fn terminate(&mut self, signalled_group: Option<Pid>) -> bool {
         let children = self.running_children();
@@ -67,6 +72,13 @@ impl Descendants {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Reads `/proc`, because `getsid` has no result for a session whose leader is outside of a container.
+fn session_of(process: &str) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // The state, the parent and the group follow the name, which may contain anything.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(3).map(str::to_owned)
 }
 
 fn send(process: Pid, signal: Signal) -> rustix::io::Result<()> {

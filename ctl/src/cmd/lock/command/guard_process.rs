@@ -123,10 +123,13 @@ impl Guard {
                 self.signal(Signal::TERM);
             }
             if let Some(status) = self.status {
-                if self.stop.is_none() && !self.begin_to_stop_leftovers(status) {
-                    return self.outcome();
-                }
-                if !self.descendants.terminate(self.group) {
+                let is_stopping = self.stop.is_some() || self.begin_to_stop_leftovers(status);
+                let is_working = if is_stopping {
+                    self.descendants.terminate(self.group)
+                } else {
+                    self.descendants.has_background_job()
+                };
+                if !is_working {
                     return self.outcome();
                 }
             }
@@ -150,7 +153,7 @@ impl Guard {
         }
     }
 
-    /// Returns whether the other processes of a command that has ended are stopped. One that ends by itself may leave a daemon on purpose.
+    /// Returns whether the other processes of a command that has ended are stopped. If it has ended by itself, they may finish.
     fn begin_to_stop_leftovers(&mut self, status: ExitStatus) -> bool {
         let is_signalled = status.signal().is_some();
         let limit = match (self.has_forwarded_sigterm, is_signalled) {
@@ -181,7 +184,7 @@ impl Guard {
             Some(order) = async { Some(self.orders.as_mut()?.next().await) } => self.follow(order),
             _ = self.child_ends.recv() => {}
             () = stop_at.sleep_until(), if !is_stopping => {}
-            () = sleep(POLL_INTERVAL), if is_stopping => {}
+            () = sleep(POLL_INTERVAL), if is_stopping || self.status.is_some() => {}
         }
     }
 
