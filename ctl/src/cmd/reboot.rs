@@ -290,7 +290,10 @@ impl Candidate<'_> {
     /// Has the holders release their locks, and returns whether their services have then worked elsewhere. systemd restarts each holder as
     /// a standby, so a service that fails there comes back, even if this command is killed.
     async fn move_services(&self, verdict: &RebootVerdict) -> anyhow::Result<bool> {
-        self.context.output.note(&format!("moving {} to a standby", verdict.moving_units()));
+        self.context.output.note(&format!(
+            "moving {} to a standby; if it does not pass there within its TimeoutStartSec=, it comes back",
+            verdict.moving_units()
+        ));
         for holder in &verdict.active_holders {
             program::run("systemctl", &["kill", "--kill-whom=main", "--signal=TERM", "--", holder])?;
         }

@@ -527,8 +527,9 @@ fn fail_starts(world: &mut World, n: usize, count: usize) {
 const EVENTS: [Event; 15] = [
     ("a crash", 2, |world| world.end_service(0, true)),
     ("a power cut", 24, |world| world.power_cut(0, 999)),
-    ("a power cut, with a standby on which the service has once crashed", 24, |world| {
-        world.record = world.record.released_by(NAMES[1], true, Some(String::new()), 0);
+    ("a power cut, with a standby whose last start has failed", 24, |world| {
+        fail_starts(world, 1, 1);
+        world.record = world.record.held_by(NAMES[0]);
         world.power_cut(0, 999);
     }),
     ("a partition of both hosts for 21 s", 22, |world| world.outage_until = world.now + 21),
