@@ -5,6 +5,7 @@ use crate::support::archives::put;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, agents, ctl, konsulctl, send_without_sudo, wait_until};
 use konsul_api::problems::Problems;
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -217,6 +218,26 @@ fn secrets_are_no_arguments_and_reach_neither_the_disk_nor_an_agent_nor_the_netw
         let change = r#"{"unset": ["notify.to"]}"#;
         assert_eq!(send_without_sudo(node, "PUT /v1/cluster/settings", change).status, 403);
     }
+}
+
+#[test]
+fn a_change_that_is_interrupted_during_its_trial_is_not_stored() {
+    let cluster = Cluster::start(1);
+    let mut server = Server::start(&cluster, &cluster.nodes[0]);
+    // Without the services, the trial waits.
+    server.stop_services();
+    let has_trial = |expected: bool| {
+        let reply = cluster.nodes[0].admin_request("GET", "/v1/internal/settings/host", b"").unwrap();
+        ensure(reply.json::<serde_json::Value>()["trial"].is_object() == expected, reply.to_string())
+    };
+    let command = server.command("settings set notify.after=1m").stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the trial has begun", || has_trial(true));
+    kill_process(Pid::from_child(&command), Signal::INT).unwrap();
+    let output = command.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(130), "{output:?}");
+    server.start_service("notify --scheduled");
+    wait_until("the trial has ended", || has_trial(false));
+    assert_eq!(server.run_ok("settings set notify.after=1m", ""), "changed: notify.after\n");
 }
 
 #[test]

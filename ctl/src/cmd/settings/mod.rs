@@ -7,13 +7,14 @@ use crate::{
     backup::settings_trial,
     client::ApiRequest,
     context::Context,
-    exit::Exit,
+    exit::{Exit, ExitError},
     output::{self, journal},
 };
 use konsul_api::settings::{
     self, ClusterSettings, SettingsChange, SettingsChanged, SettingsSource, ShownSetting, TrialTask,
 };
 use std::time::Duration;
+use tokio::signal::ctrl_c;
 
 const PATH: &str = "/v1/cluster/settings";
 /// An import waits for the servers twice, for up to 90 s each.
@@ -54,7 +55,7 @@ backup.recipient=age1… backup.credentials=-
   sudo konsulctl settings set --host n4 backup.to=/mnt/backups    # a second site keeps its own backups
 
 Exit codes: 0 changed or unchanged, 1 refused: nothing was changed, 2 wrong usage, 7 changed, but the first backup \
-has failed, 10 no leader";
+has failed, 10 no leader, 130 interrupted";
 
 /// `konsulctl settings …`.
 #[derive(Debug, clap::Subcommand)]
@@ -138,7 +139,10 @@ pub(crate) async fn run(command: SettingsCommand, context: &Context) -> anyhow::
 async fn change(change: &SettingsChange, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put(PATH).json(change)?.extend_timeout(TRIAL_TIMEOUT);
     let spinner = context.output.spinner("The servers try the change".to_owned());
-    let result = context.client.send_for_json::<SettingsChanged>(&request).await;
+    let result = tokio::select! {
+        result = context.client.send_for_json::<SettingsChanged>(&request) => result.map_err(anyhow::Error::from),
+        _ = ctrl_c() => Err(interrupted("the change is given up, unless it was just being stored; `konsulctl audit` would list it")),
+    };
     spinner.finish_and_clear();
     let result = result?;
     context.output.print_result(&result, || describe_change(&result, change.dry_run))?;
@@ -147,9 +151,16 @@ async fn change(change: &SettingsChange, context: &Context) -> anyhow::Result<Ex
         && change.host.is_empty()
         && result.changed.iter().any(|name| needs_backup.contains(&name.as_str()))
     {
-        context.output.note(&Box::pin(snapshot::save_first_backup(context)).await?);
+        tokio::select! {
+            saved = Box::pin(snapshot::save_first_backup(context)) => context.output.note(&saved?),
+            _ = ctrl_c() => return Err(interrupted("the settings were changed, but the first backup was not saved")),
+        }
     }
     Ok(Exit::Done)
+}
+
+fn interrupted(consequence: &str) -> anyhow::Error {
+    ExitError::with_code(Exit::Interrupted, format!("interrupted: {consequence}"))
 }
 
 /// `n1, n2 and n3`.

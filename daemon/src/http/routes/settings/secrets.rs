@@ -5,12 +5,18 @@ use crate::cluster_settings::{StoredSetting, StoredSettings};
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::cluster::join_token::ensure_own_ca;
+use crate::requester::Requester;
 use crate::telemetry::chain;
 use konsul_api::settings::{HostSettings, NAMES, is_secret};
 
 /// Binds a sealed value to its setting.
 fn purpose(name: &str) -> Vec<u8> {
     format!("konsul setting v1 {name}").into_bytes()
+}
+
+/// Runs a write that changes no setting. It does not count as the start of the request, so the client can still give up the change.
+pub(super) fn preparation<F: Future>(write: F) -> impl Future<Output = F::Output> {
+    Requester::default().scope(Box::pin(write))
 }
 
 /// Returns a setting in the form in which it is stored.
@@ -33,9 +39,9 @@ pub(super) async fn to_stored(
     };
     let sealer = SecretSealer::of(ca);
     if sealer.lacks_join_tokens() {
-        ensure_own_ca(context).await?;
+        preparation(ensure_own_ca(context)).await?;
     }
-    let sealed = sealer.seal(value.as_bytes(), &purpose(name)).await;
+    let sealed = preparation(sealer.seal(value.as_bytes(), &purpose(name))).await;
     let sealed =
         sealed.map_err(|error| ApiError::conflict(format!("seal {name}: {}", chain(&error))).with_reason_of(&error))?;
     Ok(StoredSetting { sealed, ..setting })

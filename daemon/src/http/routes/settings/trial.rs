@@ -3,12 +3,13 @@
 //! The request and the answers travel through one record. Each service polls its own server, so a trial has the user, the sandbox and the
 //! network of the real work, and the daemon never talks to a bucket or a webhook. A new trial replaces the one before it.
 
-use super::secrets;
+use super::secrets::{self, preparation};
 use crate::backup::{ReportError, update_record};
 use crate::cluster_settings::{StoredSetting, StoredSettings, TRIAL_RECORD_KEY};
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consensus;
+use crate::requester::Requester;
 use konsul_api::cluster::Member;
 use konsul_api::settings::{TrialAnswer, TrialRequest, TrialTask, invalid_reason};
 use konsul_state::{StateError, View, decode_versioned, encode_versioned, fields};
@@ -149,10 +150,15 @@ pub(super) async fn run(
     let id = u64::from(uuid::Uuid::new_v4().as_fields().0);
     let running = RunningTrial { context, id };
     let record = encode_versioned(RECORD_VERSION, &Trial { id, candidate: candidate.clone(), assignments });
-    update_record(consensus, TRIAL_RECORD_KEY, |_| Ok(Some(record.clone()))).await.map_err(to_api_error)?;
+    preparation(update_record(consensus, TRIAL_RECORD_KEY, |_| Ok(Some(record.clone()))))
+        .await
+        .map_err(to_api_error)?;
     let began = Instant::now();
     let assignments = loop {
         context.stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.ok_or_else(ApiError::stopping)?;
+        if Requester::current().has_given_up() {
+            return Err(ApiError::given_up());
+        }
         let trial = Trial::read(&consensus.state().view()?)?.filter(|trial| trial.id == id);
         let trial = trial.ok_or_else(concurrent_change)?;
         if !trial.assignments.iter().any(|one| one.is_awaited(began.elapsed())) {
