@@ -212,9 +212,13 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   on 1 konsulctl kv put worker/mode broken
   serves_within 15 $STANDBY worker
   wait_until "the first host has its files back" 15 has_setting $ACTIVE first
+  wait_until "the lock records that" 15 eval 'on 1 konsulctl kv get konsul/restarts/worker | grep rejected'
+  on $ACTIVE systemctl restart konsul-watch@worker
   # Longer than a standby waits for a test.
   sleep 15
   has_setting $STANDBY first
+  has_state $STANDBY active worker
+  has_state $ACTIVE failed worker
   problem_has worker "the last start has failed"
   event
   on 1 konsulctl kv put worker/mode broken-too

@@ -23,6 +23,9 @@ pub struct RolloutRecord {
     pub host: String,
     /// The number of instances that have to work on that host after the change.
     pub working: u64,
+    /// In a pair, the version of the keys that has failed on that host. The lock stays until the keys change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<u64>,
 }
 
 /// The prefix below which a failed [`JobRun`] is a problem of the cluster. Searching all keys for such values would take too long.

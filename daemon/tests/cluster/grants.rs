@@ -60,7 +60,7 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
     assert!(root_gets(web, &format!("PUT /v1/kv/konsul/locks/web?acquire={session}"), "", 200).is_true());
     root_gets(other, &format!("PUT /v1/session/destroy/{session}"), "", 403);
 
-    let rollout = serde_json::to_string(&RolloutRecord { host: web.name.clone(), working: 1 }).unwrap();
+    let rollout = serde_json::to_string(&RolloutRecord { host: web.name.clone(), working: 1, rejected: None }).unwrap();
     root_gets(web, "PUT /v1/kv/konsul/restarts/web", &rollout, 200);
     let listed = root_gets(web, "GET /v1/kv/web/?recurse", "", 200);
     let watch = format!("GET /v1/kv/web/?recurse&index={}", listed.header("X-Consul-Index").unwrap());

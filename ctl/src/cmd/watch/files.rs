@@ -8,11 +8,12 @@ use super::{
     rollout_lock::{HeldLock, RolloutLock},
 };
 use crate::{
+    apply::directory::is_lock_key,
     context::Context,
     exit::usage_error,
     feed::{ChangeFeed, OptionalBody, decode_or_default},
 };
-use konsul_api::kv::RESTART_TURN_PREFIX;
+use konsul_api::kv::{KvEntry, RESTART_TURN_PREFIX};
 use nix::unistd::{Group, User, getegid, geteuid};
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -75,6 +76,13 @@ fn parse_mode(text: &str) -> Result<u32, String> {
         .ok()
         .filter(|mode| *mode <= 0o777)
         .ok_or_else(|| "a mode is octal, such as 640".to_owned())
+}
+
+/// Returns a number that changes with each write or deletion of a setting. A hash of the values would help to guess a password.
+fn version_of(body: &OptionalBody) -> u64 {
+    let entries: Vec<KvEntry> = decode_or_default(body).unwrap_or_default();
+    let settings = entries.iter().filter(|entry| !is_lock_key(entry.name(), entry.flags));
+    settings.fold(0, |sum, entry| sum.wrapping_add(entry.modify_index))
 }
 
 /// Gives each state of a prefix to a directory and to the command.
@@ -190,6 +198,14 @@ impl<'c> FileUpdater<'c> {
     ) -> anyhow::Result<Outcome> {
         // The lock is moved out and put back below, because the calls in between borrow `self` mutably.
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
+        let kept = match handler.unless_stopped(self.keep_rejection(&body, &lock, feed)).await {
+            Some(kept) => kept.transpose(),
+            None => Some(Ok(Outcome::Stopped)),
+        };
+        if let Some(outcome) = kept {
+            self.lock = Some(lock);
+            return outcome;
+        }
         let outcome = match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
             // At most the files of lock keys have changed, which needs neither the command nor the rollout lock.
@@ -338,18 +354,31 @@ impl<'c> FileUpdater<'c> {
             return Ok(outcome);
         }
         if verdict == Verdict::Failed && held.working_before > 0 {
-            let wait = async {
-                tokio::select! {
-                    deleted = lock.keep_after_failed_test() => deleted,
-                    changed = Box::pin(self.changed_from(&body, feed)) => changed,
-                }
-            };
-            let Some(waited) = handler.unless_stopped(wait).await else { return Ok(Outcome::Stopped) };
-            waited?;
+            lock.reject(held, version_of(&body)).await?;
         } else {
             self.is_retry = true;
+            lock.release(held).await?;
         }
-        lock.release(held).await.map(|()| Outcome::Superseded)
+        Ok(Outcome::Superseded)
+    }
+
+    /// If a test has failed on this host, keeps the lock until the keys have changed. Returns `None` if none has.
+    async fn keep_rejection(
+        &mut self,
+        body: &OptionalBody,
+        lock: &RolloutLock<'_>,
+        feed: &mut ChangeFeed<'_>,
+    ) -> anyhow::Result<Option<Outcome>> {
+        let Some((held, version)) = lock.rejection().await? else { return Ok(None) };
+        // The directory has the previous files again.
+        self.is_command_due = false;
+        if version == version_of(body) {
+            tokio::select! {
+                deleted = lock.keep_after_failed_test() => deleted?,
+                changed = Box::pin(self.changed_from(body, feed)) => changed?,
+            }
+        }
+        lock.release(held).await.map(|()| Some(Outcome::Superseded))
     }
 
     /// Writes the files from before the test, and runs the command for them, which may derive other files. Returns its outcome, if it ran.

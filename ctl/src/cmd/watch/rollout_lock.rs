@@ -241,7 +241,7 @@ impl<'c> RolloutLock<'c> {
         let is_service_missing = has_files && instances.is_empty();
         let working =
             if is_service_missing { 1 } else { to_u64(own.iter().filter(|instance| instance.state.works()).count()) };
-        let record = RolloutRecord { host: host.clone(), working };
+        let record = RolloutRecord { host: host.clone(), working, rejected: None };
         let request = ApiRequest::put(Path::kv(key).with_param("cas", &0)).json(&record)?;
         Ok(client.send_for_json::<bool>(&request).await.map(drop)?)
     }
@@ -313,6 +313,20 @@ impl<'c> RolloutLock<'c> {
             all.push(facts);
         }
         Ok(all)
+    }
+
+    /// Records in the lock that this version of the keys has failed its test, so that a restart of the watch does not pass it on.
+    pub(super) async fn reject(&self, held: HeldLock, version: u64) -> anyhow::Result<()> {
+        let record = RolloutRecord { host: self.host.clone(), working: held.working_before, rejected: Some(version) };
+        let request = ApiRequest::put(Path::kv(&self.key).with_param("cas", &held.index)).json(&record)?;
+        self.with_retry(async || Ok(self.client.send_for_json::<bool>(&request).await.map(drop)?)).await
+    }
+
+    /// Returns the lock and the version of the keys, if this host holds it because that version has failed here.
+    pub(super) async fn rejection(&self) -> anyhow::Result<Option<(HeldLock, u64)>> {
+        let stored = self.with_retry(async || self.read().await).await?;
+        let Some((record, index)) = stored.filter(|(record, _)| record.host == self.host) else { return Ok(None) };
+        Ok(record.rejected.map(|version| (HeldLock { index, working_before: record.working, turn: None }, version)))
     }
 
     /// Reports that a change has failed its test, and returns when an operator has deleted the lock.
