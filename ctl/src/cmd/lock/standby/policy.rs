@@ -147,10 +147,10 @@ fn wait_for_others(facts: &Facts<'_>) -> Duration {
     let Some((older_count, failure)) = facts.record.failure_of(facts.host) else { return doubt };
     let is_alone = facts.health == Health::Passing && facts.successor == Successor::None;
     let place = if is_alone { 0 } else { u32::try_from(older_count + 1).unwrap_or(u32::MAX) };
-    // The pause limits the rate of failed starts. None has ended a holder that was stopped, moved or cut off.
-    let follows_failure = facts.record.failure_of(&facts.record.holder).is_some();
+    // The pause limits the rate of failed starts. After any other end, it would only let a newer failure overtake this one.
+    let follows_failed_start = facts.record.failed_starts(&facts.record.holder) > 0;
     let backoff = match failure.failed_starts.checked_sub(1) {
-        Some(count) if follows_failure => doubled(BACKOFF_MIN, count),
+        Some(count) if follows_failed_start => doubled(BACKOFF_MIN, count),
         Some(_) | None => Duration::ZERO,
     };
     doubt + PRECEDENCE_TIME.saturating_mul(place) + backoff

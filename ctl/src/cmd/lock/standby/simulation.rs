@@ -594,6 +594,13 @@ fn check_situations(mutant: Option<Mutant>) -> Checked {
     let mut world = World::new(mutant, 2);
     world.run_for(60)?;
     fail_starts(&mut world, 1, 1);
+    world.hang(0);
+    world.run_for(60)?;
+    require(world.passes(1), "the host with the older failure has not got its turn")?;
+
+    let mut world = World::new(mutant, 2);
+    world.run_for(60)?;
+    fail_starts(&mut world, 1, 1);
     world.hosts[0].reboot = Some(Reboot::Wanted);
     world.run_for(FAILURE_LIFETIME.as_secs() + 60)?;
     require(world.hosts[0].reboot.is_none(), "a reboot waits for ever for a repaired standby")

@@ -336,9 +336,10 @@ impl Waiter<'_> {
 
 pub(super) fn readiness_by_record(record: &Record, host: &str) -> Readiness {
     match record.failure_of(host) {
-        Some((_, failure)) if failure.failed_starts > 0 => {
-            Readiness::Doubtful(format!("the last start has failed: {}", failure.cause))
-        }
+        Some((_, failure)) if failure.failed_starts > 0 => Readiness::Doubtful(format!(
+            "the last start has failed: {}; to try again, put the active host into maintenance",
+            failure.cause
+        )),
         Some(_) | None => Readiness::Ready,
     }
 }
