@@ -7,7 +7,7 @@ import { setOutage } from './freshness.js';
 import { live } from './live.js';
 import { UNNAMED, allowed, signIn, tokenCommand, tokenName, who } from './sign_in.js';
 import { when } from './time.js';
-import { endToken, session, signOut } from './token.js';
+import { session, signOut } from './token.js';
 
 /** @type {[text: string, permission: Permission][]} */
 const PERMISSIONS = [
@@ -77,11 +77,7 @@ export function tokenEnded(view) {
       h('p', {}, 'Sign in again to continue where you were. Unsaved text is kept.'),
       form(),
       howToGetOne(),
-      h(
-        'p.below',
-        {},
-        button('Continue without a token', () => endToken('')),
-      ),
+      h('p.below', {}, button('Sign out, and discard unsaved text', signOut)),
     );
   view.redraw();
 }

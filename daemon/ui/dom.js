@@ -150,11 +150,11 @@ export const roughKeyLink = (key, text = key) =>
   exactPart(key) === key ? keyLink(key, text) : link('keys', exactPart(key), text);
 
 /**
- * Puts a name that has only white space in quotes.
+ * Puts a name in quotes if it begins or ends with white space.
  *
  * @param {string} name
  */
-export const visible = (name) => (name.trim() ? name : JSON.stringify(name));
+export const visible = (name) => (name && name === name.trim() ? name : JSON.stringify(name));
 
 /**
  * A state is always an icon and a word, never a colour alone. Good news that is out of date is no news.

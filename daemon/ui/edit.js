@@ -7,12 +7,12 @@ import { live } from './live.js';
 import { lastPart } from './name.js';
 import { cover, isCovered, reveal } from './secret.js';
 import { may, signInOffer } from './sign_in.js';
-import { PLACE, ofTab } from './token.js';
+import { DRAFTS, ofTab } from './token.js';
 import { by, text } from './value.js';
 import { changeKeys, write } from './write.js';
 
 /**
- * A text that is not saved yet. It outlives other views, a reload, and the end of the token.
+ * A text that is not saved yet. It outlives other views, a reload, and the end of the token, but no sign-out.
  *
  * @typedef {object} Draft
  * @property {string} name the key, which the visitor types if it is new
@@ -24,7 +24,7 @@ import { changeKeys, write } from './write.js';
  * @param {string} name
  * @param {boolean} isPrefix
  */
-const placeOfDraft = (name, isPrefix) => `${PLACE} ${isPrefix ? 'new key in' : 'draft'} ${name}`;
+const placeOfDraft = (name, isPrefix) => `${DRAFTS}${isPrefix ? 'prefix' : 'key'} ${name}`;
 
 /** @param {string} key */
 export const hasDraft = (key) => ofTab.get(placeOfDraft(key, false)) !== '';
@@ -76,22 +76,34 @@ export function edit(view, name) {
     const breaks = isObject(text(base?.Value) ?? '') && !isObject(value);
     if (breaks && !confirm('The value is no longer valid JSON. Save anyway?')) return;
     const path = keyPath('kv', key, `cas=${replaced?.ModifyIndex ?? 0}&flags=${replaced?.Flags ?? 0}`);
+    const finish = () => {
+      ofTab.set(place, '');
+      followUp(view, keyAddress('keys', key));
+    };
+    let isReplaced = false;
+    /** The index of the key's history before the write. */
+    let startIndex = Infinity;
     isSaving = true;
     const isSaved = await write({
       progress: `Saving “${key}”`,
-      done: () => `“${key}” saved.`,
+      done: () => `“${key}” saved.${isReplaced ? ' Another client has changed it since.' : ''}`,
       failed: 'Not saved',
       send: async () => {
         // Where no history is kept, the API refuses changes that have to be undoable.
-        const { enabled } = (await ask(keyPath('cluster/history', key, 'stale'))).data;
-        return changeKeys(path, { method: 'PUT', body: value }, enabled);
+        const { data, index } = await ask(keyPath('cluster/history', key, 'stale'));
+        startIndex = index;
+        return changeKeys(path, { method: 'PUT', body: value }, data.enabled);
       },
-      isDone: async () => holds(await currentEntry(key), value),
+      isDone: async () => {
+        if (holds(await currentEntry(key), value)) return true;
+        return (isReplaced = await hasHeld(key, value, startIndex));
+      },
+      // The visitor may have typed more meanwhile.
+      afterLateArrival: () => !view.signal.aborted && draft?.value === value && finish(),
     });
     isSaving = isSaved;
-    if (!isSaved) return view.again();
-    ofTab.set(place, '');
-    followUp(view, keyAddress('keys', key));
+    if (isSaved) finish();
+    else view.again();
   }
 
   return live(view, load, (data) => {
@@ -108,7 +120,8 @@ export function edit(view, name) {
     }
     const short = lastPart(name);
     const heading = isNew ? 'New key' : `${mine.base ? 'Edit' : 'Create'} “${short}”`;
-    if ((entry || isRestored) && isCovered(mine.name)) return [above, title(heading), cover(view, mine.name)];
+    if ((entry || isRestored) && isCovered(mine.name, [stored, mine.value, text(mine.base?.Value)]))
+      return [above, title(heading), cover(view, mine.name)];
 
     const isConflict = entry?.ModifyIndex !== mine.base?.ModifyIndex && !isSaving && !holds(entry, mine.value);
     const oninput = (/** @type {Event} */ event) => {
@@ -169,6 +182,18 @@ function saveButton() {
  * @param {string} value
  */
 const holds = (entry, value) => entry !== null && text(entry.Value) === value;
+
+/**
+ * Returns whether the history has this value from a write after the index.
+ *
+ * @param {string} key
+ * @param {string} value
+ * @param {number} index
+ */
+async function hasHeld(key, value, index) {
+  const { changes } = /** @type {KeyHistory} */ ((await ask(keyPath('cluster/history', key, 'full&consistent'))).data);
+  return changes.some(({ old }) => old && old.index > index && text(old.value) === value);
+}
 
 /**
  * Returns why a new key cannot have this name.

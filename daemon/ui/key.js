@@ -27,6 +27,8 @@ export function key(view, key) {
   let asked = '';
   let isWhole = false;
   let isIndented = false;
+  /** If one value of the key looks like a secret, all of them are hidden. */
+  let isHidden = true;
 
   const askFor = (/** @type {string} */ what) => () => {
     asked = what;
@@ -36,6 +38,7 @@ export function key(view, key) {
 
   /** @param {Shown} shown */
   function content({ entry, past, mayWrite, maySeeSessions }) {
+    isHidden = isCovered(key, [entry?.Value, ...past.changes.map(({ old }) => old?.value)].map(text));
     const newest = past.changes[0];
     const name = visible(lastPart(key));
     const writer = newest && ` by ${by(newest.writer, newest.kind)}. `;
@@ -93,7 +96,7 @@ export function key(view, key) {
    * @returns {Child}
    */
   function valueText(value) {
-    if (isCovered(key)) return cover(view, key);
+    if (isHidden) return cover(view, key);
     const isCut = value.length > SHOWN_MAX && !isWhole;
     const formatted = isCut ? null : indentedJson(value);
     const shown = isCut ? value.slice(0, SHOWN_MAX) : (isIndented && formatted) || value;
@@ -128,7 +131,7 @@ export function key(view, key) {
         'The last 10 changes are kept for 30 days; quick ones may be merged. ',
         hasOld && mayWrite && writes('Clear history…', askFor('forget')),
       ),
-      !entry && hasOld && isCovered(key) && cover(view, key),
+      !entry && hasOld && isHidden && cover(view, key),
       asked === 'forget' && hasOld && h('div.box.bad', { tabindex: -1 }, ...question),
       changes.length > 0 && h('ol.changes', {}, ...changes.map((_, at) => change(entry, changes, at, mayWrite))),
     ];
@@ -148,7 +151,7 @@ export function key(view, key) {
     const before = typeof old?.value === 'string' ? text(old.value) : null;
     const after = kind === 'deleted' ? '' : typeof next === 'string' ? text(next) : null;
     const about = `Change at ${new Date(time).toLocaleString('en-GB')}`;
-    const difference = !isCovered(key) && before !== null && after !== null && diff(before, after, about);
+    const difference = !isHidden && before !== null && after !== null && diff(before, after, about);
     const isAsked = asked === String(index);
     return h(
       'li',
@@ -177,7 +180,7 @@ export function key(view, key) {
     const then = typeof old.value === 'string' ? text(old.value) : null;
     const isLoaded = typeof old.value === 'string';
     const about = ` It is from ${new Date(old.time).toLocaleString('en-GB')}, and has ${size(old.size)}.`;
-    const isShown = now !== null && then !== null && !isCovered(key);
+    const isShown = now !== null && then !== null && !isHidden;
     return h(
       'div.box',
       { tabindex: -1 },

@@ -17,7 +17,7 @@ export function guardWrites() {
 
 /** @type {Record<Outage['cause'], (text?: string) => Child>} */
 const CAUSES = {
-  silent: () => 'This node is not responding.',
+  silent: () => 'This node is not responding, or is waiting for a server.',
   'no-leader': () => 'The cluster has no leader, so changes are disabled.',
   'cut-off': () => [
     'This agent cannot reach a server. Runbooks: ',

@@ -143,7 +143,11 @@ function row({ key, is_folder, preview, size: bytes = 0, lock, time, writer }, p
   const own = !below && h('span.said', {}, 'A key with the name of this prefix');
   const name = is_folder ? link('keys', key, below) : [keyLink(key, below || key), own];
   if (linked.name) return { key, cells: [name] };
-  const note = is_folder ? 'Prefix' : isCovered(key) ? 'Hidden' : preview === null && `${size(bytes)}, not text`;
+  const note = is_folder
+    ? 'Prefix'
+    : isCovered(key, [preview])
+      ? 'Hidden'
+      : preview === null && `${size(bytes)}, not text`;
   const value = note ? h('span.quiet', {}, note) : h('span.mono', {}, preview);
   const locked = lock && h('span.said', {}, `Locked by session ${lock.slice(0, 8)}`);
   return { key, cells: [name, [value, locked], time ? when(time) : '', writer ? by(writer) : ''] };

@@ -1,7 +1,7 @@
 /** Restores deleted keys from the history. */
 
 import { Refusal, ask, keyPath } from './api.js';
-import { plural } from './dom.js';
+import { plural, visible } from './dom.js';
 import { encodeName } from './name.js';
 import { bytes } from './value.js';
 import { write } from './write.js';
@@ -21,7 +21,7 @@ const NAMED_MAX = 6;
 export function named(keys, count = keys.length) {
   const shown = keys.slice(0, NAMED_MAX);
   const others = count - shown.length;
-  return shown.join(', ') + (others > 0 ? ` and ${others.toLocaleString('en')} more` : '');
+  return shown.map(visible).join(', ') + (others > 0 ? ` and ${others.toLocaleString('en')} more` : '');
 }
 
 /**

@@ -1,14 +1,37 @@
-/** Hides the values of keys whose names suggest a secret, because others may see the screen. */
+/** Hides values that look like secrets, by the name of their key or by their content, because others may see the screen. */
 
 import { button, h } from './dom.js';
 
-const SECRET_NAME = /passw|passphrase|secret|token|credential|private|api.?key/i;
+/** Short words count only on their own, so that `bypass` and `keyboard` do not. */
+const WORD = 'pass_?w|pass.?phrase|secret|token|credential|private|(api|access).?key|(?<![a-z])(pass|pwd?)(?![a-z])';
+const SECRET_NAME = new RegExp(`${WORD}|[._-]key$`, 'i');
+const SECRET_TEXT = new RegExp(
+  [
+    'PRIVATE KEY|SECRET-KEY',
+    // A member of JSON, YAML, XML or an environment file.
+    `(${WORD})[\\w.-]{0,40}["']? *[:=>]`,
+    // A URL with a password. A preview may end before the @, but a port is no password.
+    '://[^/\\s:@]*:([^/\\s]*@|(?!\\d*$)[^/\\s]+$)',
+  ].join('|'),
+  'i',
+);
+
+/**
+ * Makes `dbPass` two words.
+ *
+ * @param {string} text
+ */
+const inWords = (text) => text.replace(/([a-z])([A-Z])/g, '$1_$2');
 
 /** The one key whose value the visitor has asked to see. */
 let revealed = '';
 
-/** @param {string} key */
-export const isCovered = (key) => SECRET_NAME.test(key) && key !== revealed;
+/**
+ * @param {string} key
+ * @param {(string | null | undefined)[]} texts all values of the key that the view could show
+ */
+export const isCovered = (key, texts) =>
+  key !== revealed && (SECRET_NAME.test(inWords(key)) || texts.some((text) => text && SECRET_TEXT.test(inWords(text))));
 
 /** @param {string} key */
 export const reveal = (key) => (revealed = key);

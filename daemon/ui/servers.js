@@ -42,7 +42,7 @@ export function picture({ members, leader, agents }, problems) {
 function server(member, hasLeader, problems) {
   const fault = problems.map(({ reason = '' }) => DISK_FAULTS[reason]).find(Boolean);
   const [kind, word] = health(member, hasLeader, problems);
-  const role = hasLeader || !member.voter ? member.role : 'voter';
+  const role = (hasLeader && !shownOutage()) || !member.voter ? member.role : 'voter';
   // A member that keeps up with the leader has stored its entries. Nothing else shows that a disk works.
   const disk = fault ? h('strong', {}, fault) : kind === 'good' ? 'writable' : 'unknown';
   const name = [link('hosts', member.name), ' ', h(role === 'leader' ? 'span.tag.leader' : 'span.tag', {}, role)];
@@ -71,7 +71,7 @@ function health(member, hasLeader, problems) {
 
 /** @param {Member} member */
 function lag({ lag: entries, behind_ms, state }) {
-  if (entries === null || (entries === 0 && state === 'down')) return 'unknown';
+  if (shownOutage() || entries === null || (entries === 0 && state === 'down')) return 'unknown';
   if (entries === 0) return 'none';
   const count = entries === 1 ? '1 entry' : `${entries.toLocaleString('en')} entries`;
   return behind_ms ? `${count}, ${duration(behind_ms)}` : count;

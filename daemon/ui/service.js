@@ -94,7 +94,8 @@ export function service(view, name) {
           ` ${endpoint(instance)} `,
           tagList(Service.Tags),
           ...(isStandby(instance) ? [h('p', {}, 'Waiting for its lock.')] : failing.map(reason)),
-          !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'No health checks'),
+          !isStandby(instance) &&
+            h('span.said', {}, Checks.length ? [rest, shownOutage() && ' when last seen'] : 'No health checks'),
           isRemovable && mayRemove && removal(instance),
         ],
       ],

@@ -6,6 +6,11 @@
 /** The page at this path. Pages behind one proxy share the storage of the browser. */
 export const PLACE = `konsul ${new URL('..', import.meta.url).pathname}`;
 
+/** The names of unsaved texts in the storage of a tab begin with this. */
+export const DRAFTS = `${PLACE} draft `;
+/** The time of the last sign-out that this tab has followed. */
+const FOLLOWED = `${PLACE} signed out`;
+
 /**
  * Texts in a storage of the browser. If the browser blocks it, or it is full, the page keeps them until it is loaded
  * again.
@@ -37,6 +42,16 @@ function texts(find) {
         // `own` has it.
       }
     },
+    /** @param {string} prefix of the names to remove */
+    clear(prefix) {
+      const names = [...own.keys()];
+      try {
+        names.push(...Object.keys(find()));
+      } catch {
+        // `own` has them all.
+      }
+      for (const name of names) if (name.startsWith(prefix)) this.set(name, '');
+    },
   };
 }
 export const ofTab = texts(() => sessionStorage);
@@ -63,6 +78,7 @@ function store(next) {
  * @param {string} cluster
  */
 export function useToken(token, cluster) {
+  followSignOut();
   // Another tab has to accept it even if the clock was set back.
   store({ token, cluster, since: Math.max(Date.now(), session.since + 1, signedOutAt() + 1) });
   channel.postMessage(session);
@@ -78,20 +94,28 @@ export const endToken = (ending) => store({ token: '', ending });
 export function signOut() {
   ofBrowser.set(PLACE, String(Math.max(Date.now(), session.since)));
   channel.postMessage('out');
-  endToken('');
+  leave();
+}
+
+/** Leaves nothing that the token has read. A draft contains the stored value, too. */
+function leave() {
+  ofTab.clear(DRAFTS);
+  ofTab.set(FOLLOWED, String(signedOutAt()));
+  if (session.token || session.ending) endToken('');
 }
 
 const signedOutAt = () => Number(ofBrowser.get(PLACE));
 
 /** A tab that slept, or that the browser opens again, has missed the message of a sign-out. */
 function followSignOut() {
-  if (session.token && session.since <= signedOutAt()) endToken('');
+  const isMissed = signedOutAt() > Number(ofTab.get(FOLLOWED));
+  if (session.since <= signedOutAt() && (session.token || isMissed)) leave();
 }
 
 channel.onmessage = ({ data }) => {
   followSignOut();
   if (data === 'ask' && session.token) channel.postMessage(session);
-  else if (data === 'out' && (session.token || session.ending)) endToken('');
+  else if (data === 'out') leave();
   else if (data.token && data.since > Math.max(session.since, signedOutAt())) store(data);
 };
 addEventListener('pageshow', followSignOut);

@@ -42,6 +42,8 @@ interface Write {
   send(): Promise<boolean>;
   /** Asks the leader whether the data is as the write would leave it. */
   isDone(): Promise<boolean>;
+  /** Runs if the write takes effect after it was reported as not done. */
+  afterLateArrival?(): void;
 }
 
 type StateKind = 'bad' | 'warn' | 'good' | 'unknown';

@@ -4,7 +4,12 @@ import { Refusal, ask, isTransient } from './api.js';
 import { say } from './dom.js';
 import { POLL_MS, pause } from './live.js';
 
+/** A request that has seemed to fail may still be on its way, so the page looks for it this many more times. */
+const LATE_READS = 24;
+
 let isWriting = false;
+/** @type {Write | null} */
+let newest = null;
 
 /**
  * Runs a write, and announces its progress and its outcome. Returns whether it is done.
@@ -14,6 +19,7 @@ let isWriting = false;
 export async function write(steps) {
   if (isWriting) return false;
   isWriting = true;
+  newest = steps;
   say('unknown', `${steps.progress}…`);
   try {
     // A browser may repeat a request by itself, and the second one then conflicts with the first.
@@ -38,7 +44,8 @@ export async function write(steps) {
  * @param {Write} steps
  * @param {string} why the request has failed
  */
-async function settle({ progress, done, failed, isDone }, why) {
+async function settle(steps, why) {
+  const { progress, done, failed, isDone } = steps;
   const unknown = `${progress} may or may not have worked: ${why}.`;
   say('unknown', `${unknown} Reading again to find out…`);
   for (;;) {
@@ -46,6 +53,7 @@ async function settle({ progress, done, failed, isDone }, why) {
       const isFound = await isDone();
       if (isFound) say('good', done(), ' The request seemed to fail, but a new read shows the change.');
       else say('bad', `${failed} so far: ${why}, and a new read does not show the change.`);
+      if (!isFound) awaitLateArrival(steps);
       return isFound;
     } catch (error) {
       if (!isTransient(error)) {
@@ -56,6 +64,24 @@ async function settle({ progress, done, failed, isDone }, why) {
     await pause(POLL_MS);
   }
 }
+
+/**
+ * Corrects the announcement if a write takes effect after all, unless the visitor has begun another one.
+ *
+ * @param {Write} steps
+ */
+async function awaitLateArrival(steps) {
+  for (let reads = 0; reads < LATE_READS; reads++) {
+    await pause(POLL_MS);
+    const isFound = newest === steps && (await steps.isDone().catch(() => false));
+    if (newest !== steps) return;
+    if (!isFound) continue;
+    say('good', steps.done(), ' The request has arrived late.');
+    return steps.afterLateArrival?.();
+  }
+}
+
+addEventListener('token', () => (newest = null));
 
 /**
  * Sends a change of keys, and returns whether its condition has held. If the history should keep the old values but

@@ -39,3 +39,22 @@ export async function backups(cluster, browser) {
   await visit.close();
   await context.close();
 }
+
+export async function localBackups(cluster, browser) {
+  const destination = { location: scratch, encryption: '' };
+  const report = { index: 5, bytes: 900, on_shelf: true, destination };
+  const restorable = { from: '2026-01-01T08:00:00.400Z', from_index: 1, until: '2026-01-01T08:00:17.000Z' };
+  const observed = { location: scratch, saved_index: report.index, on_local_disk: true };
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'settings', settings: { destination } });
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'saved', observed });
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'saved' });
+  await cluster.administer('PUT', 'cluster/backup', { ...report, kind: 'verified', restorable });
+  await cluster.ctl(['acl', 'disable']);
+  const context = await newContext(browser);
+  const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/backups/`);
+  await visit.text(/^on n1: from .*08:00:01 UTC to .*08:00:17 UTC/);
+  await visit.text('no: each server has only its own backups there');
+  await visit.text('The loss of all servers takes every backup.');
+  await visit.close();
+  await context.close();
+}

@@ -15,6 +15,10 @@ export async function outcomes(cluster, browser) {
     mishap = null;
     if (!now) return route.continue();
     if (now === 'loses the response') await route.fetch();
+    if (now === 'withholds the response') {
+      await route.fetch();
+      await cluster.ctl(['kv', 'put', 'queue/size', '20']);
+    }
     return route.fulfill({ status: 502, body: 'bad gateway' });
   });
 
@@ -27,6 +31,21 @@ export async function outcomes(cluster, browser) {
   await visit.text('“queue/size” saved. The request seemed to fail, but a new read shows the change.');
   await visit.heading(/^size$/);
   assert.equal(await cluster.ctl(['kv', 'get', 'queue/size']), '20');
+
+  const save = async (value, next) => {
+    await visit.click('Edit');
+    await visit.page.getByRole('textbox', { name: 'Value' }).fill(value);
+    mishap = next;
+    await visit.click('Save');
+  };
+  await save('30', 'loses the request');
+  await visit.text('Not saved so far');
+  await cluster.ctl(['kv', 'put', 'queue/size', '30']);
+  await visit.text('“queue/size” saved. The request has arrived late.');
+  await visit.page.getByRole('region', { name: 'Value', exact: true }).getByText('30').waitFor();
+  await save('40', 'withholds the response');
+  await visit.text('“queue/size” saved. Another client has changed it since.');
+  await visit.heading(/^size$/);
 
   await visit.page.goto(`${address}edit/queue/`);
   await visit.page.getByLabel('Full key name').fill('queue/size');

@@ -49,6 +49,11 @@ export async function permissions(cluster, browser) {
   await denied(/^clerk .* at 127\.0\.0\.1 key:read hr\/plan/);
   await denied(/^unknown or expired token at 127\.0\.0\.1/);
   await inspect(other, 'denied');
+
+  // A sign-out in any tab leaves nothing behind.
+  await other.click('Sign out');
+  await editor.heading('No permission to write this key');
+  assert.doesNotMatch(await editor.page.evaluate(() => JSON.stringify(sessionStorage)), /draft|hr\/plan/);
   await Promise.all([editor.close(), other.close()]);
   await context.close();
   await cluster.ctl(['acl', 'disable']);

@@ -1,6 +1,16 @@
 import assert from 'node:assert/strict';
 import { Visit, newContext } from './support.mjs';
 
+/** All but the last one are secrets. */
+const BY_LOOKS = {
+  smtpPass: 'first-one',
+  'ssh.key': 'first-one',
+  identity: '-----BEGIN OPENSSH PRIVATE KEY-----\nfirst-one',
+  broker: `amqp://shop:first-one${'x'.repeat(80)}@mq/`,
+  env: 'PORT=1\nDB_PWD=first-one',
+  bypass: 'http://mirror:8080',
+};
+
 export async function values(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'shown/password', 'first-one']);
   await cluster.ctl(['kv', 'put', 'shown/password', 'second-one']);
@@ -23,6 +33,19 @@ export async function values(cluster, browser) {
   await visit.heading('Edit “password”');
   await isCovered();
 
+  await Promise.all(
+    Object.entries(BY_LOOKS).map(([name, text]) => cluster.ctl(['kv', 'put', `shown/${name}`, '-'], text)),
+  );
+  await visit.click('shown', 'link');
+  for (const name of Object.keys(BY_LOOKS)) await visit.page.getByRole('link', { name, exact: true }).waitFor();
+  await visit.text('http://mirror:8080');
+  await isCovered();
+  // Only an earlier value gives this key away.
+  await cluster.ctl(['kv', 'put', 'shown/env', 'moved']);
+  await visit.click('env', 'link');
+  await visit.text('The value may be a secret.');
+  await isCovered();
+
   await visit.page.goto(`${cluster.nodes[0].http}/ui/#/keys/shown/limits`);
   await visit.click('Format JSON');
   await visit.text('Show as stored');
@@ -30,7 +53,7 @@ export async function values(cluster, browser) {
   assert.equal(await value.innerText(), lines.join('\n'));
 
   const changed = JSON.parse(await cluster.ask('GET', 'cluster/problems?without-locks')).changes.map(({ key }) => key);
-  assert.ok(changed.includes('shown/limits') && !changed.includes('locked/once'), `${changed}`);
+  assert.ok(changed.some((key) => key.startsWith('shown/')) && !changed.includes('locked/once'), `${changed}`);
   for (const prefix of ['shown/', 'locked/']) await cluster.ask('DELETE', `kv/${prefix}?recurse`);
   await visit.close();
   await context.close();

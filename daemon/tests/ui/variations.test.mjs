@@ -1,5 +1,6 @@
 // The variations that take too long for the gate, one after the other on three servers and an agent.
 import { after, before, test } from 'node:test';
+import { localBackups } from './backups.mjs';
 import { comparison } from './comparison.mjs';
 import { EVENTS, Table } from './failures.mjs';
 import { keyboard } from './keyboard.mjs';
@@ -44,4 +45,8 @@ test('no view stays green after a failure, and each recovers without a reload', 
 
 test('states, counts and the impact of a restart are those of konsulctl', TIME_LIMIT, () =>
   withFaults(() => comparison(cluster, browser)),
+);
+
+test('backups on the servers are shown for each server', TIME_LIMIT, () =>
+  withFaults(() => localBackups(cluster, browser)),
 );
