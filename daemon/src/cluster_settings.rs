@@ -41,6 +41,12 @@ pub(crate) fn source(view: &View) -> Result<SettingsSource, StateError> {
     Ok(if is_finalized { SettingsSource::Cluster } else { SettingsSource::Files })
 }
 
+/// Returns whether the servers may send notifications. The cluster does not know what their files say.
+pub(crate) fn may_have_receiver(view: &View) -> Result<bool, StateError> {
+    Ok(source(view)? == SettingsSource::Files
+        || StoredSettings::in_force(view)?.get(ALL_HOSTS, settings::NOTIFY_TO).is_some())
+}
+
 impl StoredSettings {
     /// Returns the settings in force. An import that no finalization has followed does not count.
     pub(crate) fn in_force(view: &View) -> Result<Self, StateError> {

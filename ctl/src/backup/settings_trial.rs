@@ -27,8 +27,8 @@ use tokio::time::timeout;
 const RETRY_TIME: Duration = Duration::from_secs(5);
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(45);
 const CONTENT: &[u8] = b"Konsul has tested this destination. You can delete this file.\n";
-/// Each service has a private `/tmp` and no home directories, and `/run` is in memory.
-const UNUSABLE_DIRS: [&str; 6] = ["/tmp", "/var/tmp", "/run", "/home", "/root", "/var/lib/konsul"];
+/// Each service has a private `/tmp` and no home directories, and `/run` and `/dev` are in memory.
+const UNUSABLE_DIRS: [&str; 7] = ["/tmp", "/var/tmp", "/run", "/dev", "/home", "/root", "/var/lib/konsul"];
 
 /// Returns the mistakes in settings, each in one sentence.
 pub(crate) type FindMistakes = fn(&BackupConf) -> Vec<String>;

@@ -36,8 +36,10 @@ pub(crate) async fn run(args: &NotifyArgs, context: &Context) -> anyhow::Result<
     if args.scheduled {
         match Box::pin(service::run(context)).await? {}
     }
-    if env::var_os(ENV_NOTIFY_TO).is_none() && host_settings::load(SettingsUser::Command, context).await.is_err() {
+    if env::var_os(ENV_NOTIFY_TO).is_none() {
+        // The copy of the service applies if the server is stopped or does not answer.
         BackupConf::adopt(service::last_known_settings(), SettingsUser::Command);
+        host_settings::load(SettingsUser::Command, context).await.unwrap_or(());
     }
     let conf = BackupConf::read();
     let Some(settings) = Settings::from_conf(&conf)? else {

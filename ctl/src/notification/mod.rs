@@ -9,6 +9,7 @@ mod debouncer;
 mod delivery;
 mod delivery_test_socket;
 mod message;
+mod mixed_versions;
 mod outage;
 mod record;
 mod resolution;
@@ -280,13 +281,15 @@ impl<'c> Notifier<'c> {
         let client = &self.context.client;
         let now_ms = now_ms();
         let mut stored = StoredNotifierState::read(client).await?;
+        let was_of_other_cluster = found.cluster.id.as_deref().is_some_and(|id| stored.record.claim_for(id));
         let has_new_heartbeat = stored.record.record_heartbeat_if_due(node, now_ms);
         self.outage_tracker.set_notifying_nodes(stored.record.notifying_nodes(now_ms))?;
         let delays = AlertDelays {
             problem_duration_min: self.settings.alert_delay,
             follower_delay: self.follower_delay(is_leader),
         };
-        let due = self.debouncer.find_due_changes(found, &stored.record.announced, Instant::now(), delays);
+        let mut due = self.debouncer.find_due_changes(found, &stored.record.announced, Instant::now(), delays);
+        mixed_versions::postpone_disputed(&mut due, client).await?;
         let evidence = if !due.resolved.is_empty() {
             ResolutionEvidence::read_all(client).await?
         } else if !due.new_or_worse.is_empty() {
@@ -295,7 +298,7 @@ impl<'c> Notifier<'c> {
             ResolutionEvidence::default()
         };
         let has_new_message = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
-        let has_changed = has_new_message || has_new_heartbeat;
+        let has_changed = has_new_message || has_new_heartbeat || was_of_other_cluster;
         if !has_changed {
             return Ok(false);
         }

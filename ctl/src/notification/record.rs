@@ -28,6 +28,9 @@ const HEARTBEAT_TTL_MS: u64 = 2 * HEARTBEAT_INTERVAL_MS;
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SharedNotifierState {
+    /// The id of the cluster that all this is about; empty: unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
     /// The announced problems that have not ended, by id, each in its worst announced state.
     pub(super) announced: BTreeMap<String, ProblemEntry>,
     /// The messages that wait, the oldest first.
@@ -71,6 +74,17 @@ impl StoredNotifierState {
 }
 
 impl SharedNotifierState {
+    /// Makes this the record of the given cluster. The problems and messages of another one, which a restore has brought, are forgotten.
+    /// Returns whether they were. A missing id is only added with the next write, because 1.1.0 drops it again.
+    pub(super) fn claim_for(&mut self, cluster_id: &str) -> bool {
+        let is_of_other = !self.cluster.is_empty() && self.cluster != cluster_id;
+        if is_of_other {
+            *self = Self::default();
+        }
+        cluster_id.clone_into(&mut self.cluster);
+        is_of_other
+    }
+
     /// Adds one message about these changes. Returns whether there is something to announce.
     pub(super) fn queue_announcement(
         &mut self,

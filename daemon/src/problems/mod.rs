@@ -32,6 +32,7 @@ use crate::acl::{AclGuard, Visibility, api_mode, is_enforced_anonymous, may_see_
 use crate::backup::{LastBackupRuns, are_backups_only_on_servers, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::cluster::replaced_servers::ReplacedServers;
+use crate::cluster_settings;
 use crate::raft::MemberFault;
 use crate::restart::reboot;
 use cluster::NowAndClusterAge;
@@ -210,7 +211,10 @@ fn all_problems(
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
     found.extend(backups::unencrypted_destinations(view)?);
-    found.extend(notifications.and_then(|record| cluster::undelivered_notifications(record.value, *now_ms)));
+    // Without a receiver, waiting messages are left over, for example from the restored keys of another cluster.
+    if cluster_settings::may_have_receiver(view)? {
+        found.extend(notifications.and_then(|record| cluster::undelivered_notifications(record.value, *now_ms)));
+    }
     found.extend(cert_expiries.problems(&status.node.name, *now_ms));
     found.extend(reboots::long_waits(&reboot::waiting_hosts(view)?, turn.as_ref(), *now_ms));
     if let Some(turn) = &turn {

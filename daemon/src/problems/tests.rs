@@ -72,6 +72,8 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     if let Some(age_ms) = situation.message_age_ms {
         let record = serde_json::json!({ "queue": [{ "id": "1", "time": NOW_MS - age_ms }] });
         put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
+        let settings = crate::cluster_settings::tests::stored(&[("", "notify.to", "mailto:ops@example.net")]);
+        write_record(state.store(), crate::cluster_settings::RECORD_KEY, &settings.encode());
     }
     let view = state.store().view().unwrap();
     let guard = situation.reads.map_or(AclGuard::ALLOW_ALL, |reads| {
@@ -189,8 +191,12 @@ fn the_problems_of_common_situations_match_the_golden_file() {
 
 /// These clusters have no access control, on purpose.
 fn confirm_open(store: &Store) {
+    write_record(store, b"confirmed-open", &[]);
+}
+
+fn write_record(store: &Store, key: &[u8], value: &[u8]) {
     let mut command = Vec::new();
-    WriteClusterRecord { key: b"confirmed-open", value: &[], index: 0 }.encode(&mut command);
+    WriteClusterRecord { key, value, index: 0 }.encode(&mut command);
     let next = Index::new(store.view().unwrap().applied_index().unwrap().get() + 1);
     let mut batch = store.batch().unwrap();
     batch.apply(next, &command).unwrap();

@@ -262,6 +262,10 @@ fn a_restore_brings_no_settings_and_a_new_cluster_finds_the_lost_one_beside_its_
     let bucket = production.dir.join("bucket");
     put(lost.node, "color", "blue");
     lost.store(&bucket, &on_call);
+    on_call.is_up.store(false, Ordering::Relaxed);
+    agents::register(lost.node, &serde_json::json!({ "Name": "billing", "Check": { "TTL": "1h" } }));
+    wait_cause(lost.node, "notifications");
+    lost.run_ok("snapshot backup", "");
     lost.stop_services();
     lost.node.kill9();
 
@@ -274,6 +278,11 @@ fn a_restore_brings_no_settings_and_a_new_cluster_finds_the_lost_one_beside_its_
     assert_eq!(new.run_ok("settings show", ""), before);
     new.run_ok("notify --test", "");
     wait_message(&developers, "a test message");
+    wait_until("the waiting message of the other cluster is gone", || {
+        let record = konsulctl::run_ok(new.node, "kv get konsul/notifications");
+        ensure(!record.contains("billing"), record)
+    });
+    assert!(!format!("{:?}", developers.received.lock().unwrap()).contains("billing"));
     assert!(on_call.received.lock().unwrap().is_empty());
 }
 
@@ -322,6 +331,7 @@ fn the_notifier_reports_a_lost_leader_and_starts_with_the_receiver_while_its_dae
     wait_message(&webhook, "no quorum");
     servers[1].start_service("notify --scheduled");
     wait_message(&webhook, "does not answer");
+    servers[1].run_ok("notify --test", "");
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub(super) async fn check(context: &Context) -> Option<Finding> {
 fn check_delivery(condition: &NotifierStatus, now_ms: u64) -> Option<Finding> {
     let NotifierStatus { is_configured, queued_messages, oldest_queued_at_ms, failure } = condition;
     let has_waited_long = now_ms.saturating_sub(*oldest_queued_at_ms) > UNDELIVERED_AGE_MS_MAX;
-    if *queued_messages > 0 && (has_waited_long || !failure.is_empty()) {
+    if matches!(is_configured, Ok(true)) && *queued_messages > 0 && (has_waited_long || !failure.is_empty()) {
         let since = output::with_age(&rfc3339(*oldest_queued_at_ms), now_ms);
         let found = format!(
             "{} not accepted by the receiver since {since}",

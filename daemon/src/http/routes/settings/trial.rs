@@ -70,9 +70,9 @@ impl Assignment {
             (_, true) if error.is_empty() => None,
             (_, true) => Some(format!("{host}: {error}")),
             (true, false) => Some(format!("{host}: {unit}.service has not finished within {TRIAL_TIMEOUT:?}")),
-            (false, false) => {
-                Some(format!("{host}: {unit}.service does not answer; run there: sudo systemctl restart {unit}"))
-            }
+            (false, false) => Some(format!(
+                "{host}: {unit}.service does not answer. If that server has just stopped, try again; otherwise run there: sudo systemctl restart {unit}"
+            )),
         }
     }
 }
