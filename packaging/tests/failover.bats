@@ -138,7 +138,9 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   event
   for n in 2 3; do on $n rm /run/sick; done
   # The standby has started them without the database, so they never pass there.
-  serves_within 90 $ACTIVE
+  serves_within 90 $ACTIVE worker
+  # The unit of a SysV script has five minutes to start.
+  serves_within 300 $ACTIVE sysv
   wait_until "the status names the check" 30 problem_has worker "was critical: HTTP GET"
   on 1 konsulctl status | grep "on n$STANDBY: sudo journalctl --unit=konsul-failover@"
 }
