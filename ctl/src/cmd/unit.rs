@@ -198,7 +198,7 @@ fn probe_of_url(url: &str) -> anyhow::Result<Probe> {
     let invalid = || usage_error(format!("{url} is not a URL with a host"));
     let parsed: Uri = url.parse().map_err(|_| invalid())?;
     let host = parsed.host().filter(|host| !host.is_empty()).ok_or_else(invalid)?.trim_matches(['[', ']']).to_owned();
-    let port = parsed.port_u16().unwrap_or(if url.starts_with("https:") { 443 } else { 80 });
+    let port = parsed.port_u16().unwrap_or_else(|| if url.starts_with("https:") { 443 } else { 80 });
     Ok(Probe { host, port, url: Some(url.to_owned()) })
 }
 

@@ -59,7 +59,7 @@ impl Unit {
 
     /// Returns the name without `.service` or `.timer`.
     pub(super) fn stem(&self) -> &str {
-        self.id().rsplit_once('.').map_or(self.id(), |(stem, _)| stem)
+        self.id().rsplit_once('.').map_or_else(|| self.id(), |(stem, _)| stem)
     }
 
     pub(super) fn is_active(&self) -> bool {

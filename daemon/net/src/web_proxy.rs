@@ -203,7 +203,7 @@ async fn open_tunnel(
 }
 
 fn port_of(url: &Uri) -> u16 {
-    url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 })
+    url.port_u16().unwrap_or_else(|| if url.scheme_str() == Some("https") { 443 } else { 80 })
 }
 
 fn host_and_port(url: &Uri) -> String {

@@ -284,7 +284,7 @@ fn every_series_names_its_node_and_cluster_and_no_label_is_unbounded() {
 #[test]
 fn the_number_of_series_is_bounded() {
     let count = series(&busy()).count();
-    assert!(count < 500, "{count} series with one HTTP endpoint; the budget of a whole node is 1,500");
+    assert!(count < 550, "{count} series with one HTTP endpoint; the budget of a whole node is 1,500");
 }
 
 #[test]

@@ -72,8 +72,8 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     if let Some(age_ms) = situation.message_age_ms {
         let record = serde_json::json!({ "queue": [{ "id": "1", "time": NOW_MS - age_ms }] });
         put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
-        let settings = crate::cluster_settings::tests::stored(&[("", "notify.to", "mailto:ops@example.net")]);
-        write_record(state.store(), crate::cluster_settings::RECORD_KEY, &settings.encode());
+        let settings = cluster_settings::tests::stored(&[("", "notify.to", "mailto:ops@example.net")]);
+        write_record(state.store(), cluster_settings::RECORD_KEY, &settings.encode());
     }
     let view = state.store().view().unwrap();
     let guard = situation.reads.map_or(AclGuard::ALLOW_ALL, |reads| {

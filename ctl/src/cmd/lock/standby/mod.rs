@@ -116,7 +116,7 @@ impl Standby<'_> {
         context: &Context,
     ) -> anyhow::Result<Ending> {
         let lease = Lease { trust: self.args.ttl.unwrap_or(LEASE.trust), ..LEASE };
-        let name = self.args.name.as_ref().unwrap_or(&self.holder.service().name).clone();
+        let name = self.args.name.as_ref().unwrap_or_else(|| &self.holder.service().name).clone();
         let inherited =
             self.holder.inherited_session().map(|session| InheritedLock { keys: keys.all().to_vec(), session });
         let session = tokio::select! {

@@ -57,7 +57,7 @@ impl Entries {
         entry.as_ref()?.session.as_deref()
     }
 
-    fn held_by<'e>(&'e self, is_wanted: impl Fn(&str) -> bool) -> Option<&'e KvEntry> {
+    fn held_by(&self, is_wanted: impl Fn(&str) -> bool) -> Option<&KvEntry> {
         let held = self.all.iter().rev().find(|(_, entry)| Entries::session_of(entry).is_some_and(&is_wanted));
         held.and_then(|(_, entry)| entry.as_ref())
     }

@@ -170,8 +170,11 @@ fn merge(files: &[HostFiles]) -> Result<MergedValues, String> {
     for name in NAMES {
         let is_own = |file: &&HostFiles| file.has_own_copy && settings::is_about_backups(name);
         for file in files.iter().filter(is_own) {
-            let value =
-                file.values.get(name).map(String::as_str).or((name == BACKUP_TO).then_some(DEFAULT_DESTINATION));
+            let value = file
+                .values
+                .get(name)
+                .map(String::as_str)
+                .or_else(|| (name == BACKUP_TO).then_some(DEFAULT_DESTINATION));
             merged.extend(value.map(|value| ((file.host.clone(), name.to_owned()), value.to_owned())));
         }
         let mut voters = files.iter().filter(|file| file.is_voter && !is_own(file));
