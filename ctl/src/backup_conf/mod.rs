@@ -102,6 +102,11 @@ impl BackupConf {
         *lock(&ADOPTED) = Some((stored, user));
     }
 
+    /// Returns whether this process has adopted the settings as a service.
+    pub(crate) fn is_service() -> bool {
+        matches!(*lock(&ADOPTED), Some((_, SettingsUser::Service)))
+    }
+
     /// Returns the settings of this process, with its environment.
     pub(crate) fn read() -> Self {
         if let Some((stored, user)) = lock(&ADOPTED).as_ref() {

@@ -2,6 +2,7 @@
 
 use super::BucketAddress;
 use super::variables::{BucketEnvironment, SERVICE_CREDENTIALS_FILE};
+use crate::backup_conf::BackupConf;
 use crate::file::read_any_encoding;
 use anyhow::Context as _;
 use konsul_api::settings::{BACKUP_CREDENTIALS, BACKUP_REGION, SettingValues};
@@ -46,8 +47,9 @@ fn user_file_with_profile() -> Option<PathBuf> {
 /// variables contain the keys, or if there is no file.
 fn choose_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
     // The profile of a service comes from a file, which does not override stored keys.
-    let is_profile_of_user = env::var_os("CREDENTIALS_DIRECTORY").is_none();
-    if is_profile_of_user && let Some(user_file) = user_file_with_profile() {
+    if !BackupConf::is_service()
+        && let Some(user_file) = user_file_with_profile()
+    {
         return Some(user_file);
     }
     if variables.get("AWS_ACCESS_KEY_ID").is_some() {
