@@ -2,7 +2,6 @@
 //!
 //! Redirects are not followed. This module does not depend on the content.
 
-use crate::tls::{self, ServerTrust};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body as _, Incoming};
@@ -11,6 +10,7 @@ use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::{Method, Response, Uri};
 use hyper_util::rt::TokioIo;
 use konsul_net::{RequestForm, WebProxy, connect_to_url};
+use konsul_replication::tls::{self, ServerTrust};
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};

@@ -1,6 +1,6 @@
 //! konsuld: one node of a Konsul cluster.
 //!
-//! `ARCHITECTURE.md` describes the floors of the modules. A module imports only modules of lower floors, and a test checks this.
+//! `ARCHITECTURE.md` describes the layers of the modules. A module imports only modules of lower layers, and a test checks this.
 
 #![cfg_attr(
     test,
@@ -35,9 +35,3 @@ pub mod restart;
 pub mod shutdown;
 mod standby;
 pub mod upstream;
-
-// The lower floors are a crate of their own.
-pub use konsul_replication::{
-    clock, durable, memory_limit, peer, raft, raft_types, requester, storage, systemd, tasks, telemetry, text_file,
-    tls, watch,
-};

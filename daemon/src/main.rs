@@ -1,13 +1,13 @@
 //! konsuld runs one node from its start to its end.
 
+use konsul_replication::storage;
+use konsul_replication::telemetry::{self, trace};
 use konsuld::config::{Args, LoadedConfig, RequestedOutput};
 use konsuld::node::{
     AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, check_files, ensure_own_data_dir, offline,
 };
 use konsuld::open_files;
 use konsuld::shutdown::{self, ReloadSignals};
-use konsuld::storage;
-use konsuld::telemetry::{self, trace};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::error::Error;

@@ -1,6 +1,6 @@
 //! The replicated state of a Konsul cluster: consensus, the connections between its nodes, and the files on their disks.
 //!
-//! This crate does not depend on HTTP, DNS, services, or the tokens of clients. `ARCHITECTURE.md` describes the floors of its modules.
+//! This crate does not depend on HTTP, DNS, services, or the tokens of clients. `ARCHITECTURE.md` describes the layers of its modules.
 
 #![cfg_attr(
     test,

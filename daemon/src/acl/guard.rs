@@ -3,8 +3,8 @@
 pub(super) mod lookup;
 
 use super::refusals::{MissingPermission, Refusal, Refusals};
-use crate::clock::Clock;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
+use konsul_replication::clock::Clock;
 use konsul_state::{
     ANONYMOUS_ACCESSOR, Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service,
     is_host_accessor,

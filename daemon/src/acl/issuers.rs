@@ -1,13 +1,13 @@
 //! Fetches the public keys of token issuers at a login, and caches them.
 
 use super::method::{JwtLoginMethod, KeySource};
-use crate::clock::{Clock, Timestamp};
 use crate::fetch::{self, FetchError, Request};
 use crate::jwt::{self, JwtError, PublicKeys};
-use crate::telemetry::chain;
-use crate::tls::ServerTrust;
 use konsul_api::sync::lock;
 use konsul_net::WebProxy;
+use konsul_replication::clock::{Clock, Timestamp};
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::ServerTrust;
 use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -5,8 +5,8 @@ use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSO
 use super::issuers::IssuerKeyCache;
 use super::policy_cache::CompiledPolicies;
 use super::refusals::{MissingPermission, Refusal, Refusals};
-use crate::clock::Clock;
 use konsul_api::settings::SettingValues;
+use konsul_replication::clock::Clock;
 use konsul_state::{AclMode, HostTokenId, Index, Permissions, ResolvedToken, StateError, View, is_host_accessor};
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -9,12 +9,12 @@
 pub mod event;
 mod row_limits;
 
-use crate::clock::Clock;
 use crate::metrics::{ClusterMetrics, JoinMetric};
-use crate::raft::{Consensus, DuplicateProcess, ProposeError};
-use crate::tls::is_node_name;
 use konsul_api::sync::lock;
 use konsul_api::token::TokenId;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{Consensus, DuplicateProcess, ProposeError};
+use konsul_replication::tls::is_node_name;
 use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
 use row_limits::{OncePerDayLimiter, RefusalRowLimiter};
 use std::collections::VecDeque;

@@ -3,8 +3,8 @@
 //! The first attempts of each client get rows, and further ones are counted. All of them together have a fixed share of the table.
 
 use super::{Event, OUTCOME_OK, Outcome, Row};
-use crate::clock::Timestamp;
-use crate::raft::Consensus;
+use konsul_replication::clock::Timestamp;
+use konsul_replication::raft::Consensus;
 use konsul_state::{AUDIT_ROWS_MAX, StateError, View};
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

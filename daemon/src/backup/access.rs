@@ -3,9 +3,9 @@
 //! has one with the same name or secret, or has revoked that secret.
 
 use super::restore::RestoreError;
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied,
     Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer,

@@ -5,8 +5,8 @@
 
 use super::access::{EncodedCommand, has_expired, propose_concurrently};
 use super::restore::RestoreError;
-use crate::raft::Consensus;
 use konsul_api::archive::AclDifference;
+use konsul_replication::raft::Consensus;
 use konsul_state::{AclMode, AclToken, AclWrite, StateError, View};
 
 /// The reason why the named objects cannot be restored.

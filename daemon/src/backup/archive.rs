@@ -6,11 +6,11 @@
 
 use super::header::{Header, archived_members, zero_log_id};
 use super::trailer;
-use crate::storage::position_of;
-use crate::storage::records::{HashingWriter, RecordReader, RecordWriter};
-use crate::storage::{ScratchError, ScratchState};
 use konsul_api::archive::MAGIC;
 use konsul_api::number::to_u64;
+use konsul_replication::storage::position_of;
+use konsul_replication::storage::records::{HashingWriter, RecordReader, RecordWriter};
+use konsul_replication::storage::{ScratchError, ScratchState};
 use konsul_state::{CommandTimes, DecodeError, Digest, Digester, RecordLoader, StateError, Store, View};
 use sha2::{Digest as _, Sha256};
 use std::fs::File;

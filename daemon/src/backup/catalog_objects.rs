@@ -4,9 +4,9 @@
 
 use super::registrations::{OwnedPreparedQuery, Scope, missing_registrations, read_host_names};
 use super::restore::RestoreError;
-use crate::raft::Consensus;
-use crate::telemetry::chain;
 use konsul_api::archive::AclDifference;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use konsul_state::{
     CatalogWrite, DecodeError, HostRows, PreparedQuery, PreparedQueryWrite, RegistrationOrigin, StateError, View,
 };

@@ -2,7 +2,7 @@
 
 use super::archive::{Archive, ArchiveError};
 use super::segment::{Lineage, SegmentSummary, read_segment, read_segment_summary};
-use crate::raft_types::Entry;
+use konsul_replication::raft_types::Entry;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -4,10 +4,10 @@
 
 use super::restore::RestoreError;
 use crate::cluster_settings::StoredSettings;
-use crate::raft::{AutopilotConfig, Consensus, ProposeError};
-use crate::telemetry::chain;
 use konsul_api::archive::RestoreCoverage;
 use konsul_api::number::to_u64;
+use konsul_replication::raft::{AutopilotConfig, Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{ForgetHistory, NotApplied, RowLimit, StateError, TableName as Table, View};
 
 const AUTOPILOT_LABEL: &str = "the settings of autopilot";

@@ -2,8 +2,8 @@
 //! knows them.
 
 use super::report::{ReportError, update_record};
-use crate::raft::Consensus;
 use konsul_api::archive::BackupOperation;
+use konsul_replication::raft::Consensus;
 use konsul_state::{StateError, View, decode_versioned, encode_versioned, fields};
 
 const RECORD_VERSION: u8 = 1;

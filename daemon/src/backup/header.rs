@@ -1,8 +1,8 @@
 //! The header of an archive, which precedes its content.
 
-use crate::raft_types::{CommittedLeaderId, LogId, NodeInfo, StoredMembership};
-use crate::storage::codec;
 use konsul_api::archive::ArchivedMember;
+use konsul_replication::raft_types::{CommittedLeaderId, LogId, NodeInfo, StoredMembership};
+use konsul_replication::storage::codec;
 use konsul_state::{DecodeError, Digest, Reader, Writer};
 
 /// The kind of archive that holds a whole state. The other kind is a log segment, which holds the entries after an archive.

@@ -1,7 +1,7 @@
 //! Keys that sessions hold, in an archive and in the cluster into which it is restored. A restore brings back no sessions.
 
-use crate::raft::{Consensus, Consistency, ReadError};
 use konsul_api::number::to_u64;
+use konsul_replication::raft::{Consensus, Consistency, ReadError};
 use konsul_state::{Entry, SessionBehavior, StateError, View};
 use std::collections::BTreeSet;
 

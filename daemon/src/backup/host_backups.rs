@@ -2,9 +2,9 @@
 //! versions ignore this record.
 
 use super::report::{ReportError, decode_or_default, update_record};
-use crate::raft::Consensus;
 use konsul_api::archive::{DestinationObservation, HostBackup};
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::Consensus;
 use konsul_state::{StateError, View, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"backup-hosts";

@@ -5,11 +5,11 @@
 use super::failures::{BackupJobFailure, JobResult, read_failures, record_result};
 use super::report::ReportError;
 use super::status::read_backup_status;
-use crate::clock::Clock;
 use crate::metrics::BackupMetrics;
-use crate::raft::Consensus;
-use crate::telemetry::chain;
 use konsul_api::archive::{BackupOperation, BackupStatus};
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use std::time::{Duration, Instant};
 
 /// As the alert KonsulLogNotKept. The service reports its progress every few seconds, also while nothing is written.

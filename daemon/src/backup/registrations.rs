@@ -3,10 +3,10 @@
 
 use super::restore::RestoreError;
 use crate::checks::is_agent_managed;
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
     PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, Row, SERF_HEALTH, Service, StateError, Store, View,

@@ -154,7 +154,7 @@ impl CommandApplier<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::ScratchState;
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{
         FormCluster, LockWrite, Node, Registration, Session, SessionBehavior, SessionWrite, VERSION_OF_SESSIONS,
     };

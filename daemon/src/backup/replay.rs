@@ -4,8 +4,8 @@ use super::archive::{Archive, CreateError, CreatedArchive, CreatorInfo, Restored
 use super::chain::{ChainBreak, ChainError, SegmentChain};
 use super::point_in_time::{RestorePoint, RestorePointError, RestorePointSearch, RestoreTarget};
 use super::segment::{command_of, index_and_time_of};
-use crate::raft_types::{Entry, EntryPayload, StoredMembership};
-use crate::storage::codec;
+use konsul_replication::raft_types::{Entry, EntryPayload, StoredMembership};
+use konsul_replication::storage::codec;
 use konsul_state::{Index, StateError, Store, Writer};
 use std::fs::File;
 

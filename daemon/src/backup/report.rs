@@ -5,8 +5,8 @@
 //! the archives reports it.
 
 use crate::metrics::{BackupEvent, BackupMetrics};
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Decode, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

@@ -8,9 +8,9 @@ use super::held_keys::{EphemeralKeys, read_lock_holders};
 use super::restore_changes::{RestoreChanges, RestorePart};
 use super::restore_outcome::{CommitOutcome, UnconfirmedCommit};
 use crate::audit::SuccessRow;
-use crate::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
-use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use konsul_replication::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
+use konsul_replication::telemetry::{chain, events};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
     VERSION_OF_SAFE_DEFAULTS,

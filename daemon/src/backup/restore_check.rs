@@ -3,12 +3,12 @@
 //! The space is an estimate. It keeps a restore that cannot finish from filling the disks, which would stop the writes of all clients.
 
 use super::restore::{ArchiveOrigin, RestoreError};
-use crate::raft::{Consensus, IndexJumpError, Peer};
-use crate::storage::{RestoreDemand, SpaceMonitor};
-use crate::telemetry::chain;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::number::{majority, to_u64};
+use konsul_replication::raft::{Consensus, IndexJumpError, Peer};
+use konsul_replication::storage::{RestoreDemand, SpaceMonitor};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Index, StateError, View, decode_versioned, encode_versioned};
 use std::time::Duration;
 

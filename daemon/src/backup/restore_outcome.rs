@@ -1,8 +1,8 @@
 //! Finds out what became of the commit of a restore, when the cluster has not confirmed it in time.
 
 use super::segment::command_of;
-use crate::raft::{Consensus, Consistency, ProposeError, applied_entries_after};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, Consistency, ProposeError, applied_entries_after};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Command, Index, NotApplied, Restore, command_of_entry};
 use std::time::Duration;
 use tokio::time::sleep;

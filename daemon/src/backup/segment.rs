@@ -5,12 +5,12 @@ use super::archive::{
     ArchiveError, FORMAT_VERSION, HEADER_BYTES_MAX, PREAMBLE_BYTES, ZSTD_LEVEL, damage_error, frame_header,
 };
 use super::point_in_time::{AcceptTime, EntryIndexAndTime};
-use crate::raft_types::{Entry, EntryPayload};
-use crate::storage::codec;
 use bytes::Bytes;
 use konsul_api::archive::{MAGIC, SegmentInfo};
 use konsul_api::number::to_u64;
 use konsul_api::time::rfc3339;
+use konsul_replication::raft_types::{Entry, EntryPayload};
+use konsul_replication::storage::codec;
 use konsul_state::{Digest, Reader, Writer, decode_versioned, encode_versioned, fields, times_of_entry};
 use sha2::{Digest as _, Sha256};
 use std::io;

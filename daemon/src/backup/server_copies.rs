@@ -2,8 +2,8 @@
 //! this record.
 
 use super::report::{ReportError, decode_or_default, update_record};
-use crate::raft::Consensus;
 use konsul_api::archive::{HostBackup, RestorablePeriod, ServerCopy};
+use konsul_replication::raft::Consensus;
 use konsul_state::{StateError, View, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"backup-periods";

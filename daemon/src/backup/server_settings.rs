@@ -2,8 +2,8 @@
 
 use super::report::{ReportError, decode_or_default, update_record};
 use crate::cluster_settings::StoredSettings;
-use crate::raft::Consensus;
 use konsul_api::archive::{BackupDestination, BackupSettings, MemberBackupSettings};
+use konsul_replication::raft::Consensus;
 use konsul_state::{StateError, View, encode_versioned, fields};
 
 const SETTINGS_RECORD_KEY: &[u8] = b"backup-servers";

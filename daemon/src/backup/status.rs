@@ -6,12 +6,12 @@ use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, r
 use super::server_copies;
 use super::server_settings::{StoredDestination, cluster_destination, members_with_settings};
 use crate::metrics;
-use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
     BackupCopies, BackupDestination, BackupFailure, BackupOperation, BackupReport, BackupStatus, CompletedBackup,
     MemberBackupSettings, RestorablePeriod,
 };
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::{Consensus, MemberStatus};
 use konsul_state::{StateError, View, encode_versioned, fields};
 use std::path::Path;
 

@@ -3,8 +3,8 @@
 //! The kernel's boot id shows most reboots. It stays the same after a soft reboot, and the sandbox of the service hides that of a
 //! container. So `systemd-tmpfiles` also writes a mark at each boot, whose time shows these. Each sign has a file of its own.
 
-use crate::durable;
-use crate::telemetry::chain;
+use konsul_replication::durable;
+use konsul_replication::telemetry::chain;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;

@@ -1,7 +1,7 @@
 //! The operations of the catalog that the agent needs: read, write, watch. A host that is not a member has the same over the network.
 
-use crate::watch::{Topic, Watch, Watches};
 use futures_util::future::BoxFuture;
+use konsul_replication::watch::{Topic, Watch, Watches};
 use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, StateError, View, WatchKind};
 use sha2::{Digest as _, Sha256};
 use std::error::Error;

@@ -13,8 +13,8 @@ use super::running_checks::{RunningCheck, RunningChecks};
 use super::{
     ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks, drain, host_meta, maintenance,
 };
-use crate::tasks::TaskTracker;
 use konsul_api::number::to_u64;
+use konsul_replication::tasks::TaskTracker;
 use konsul_state::{Check, HostRows, Row};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

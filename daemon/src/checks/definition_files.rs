@@ -6,7 +6,7 @@
 
 use super::definition::{CheckDefinition, DefinitionFile, DefinitionFileError, InFile, Probe, ServiceDefinition};
 use super::skipped_files::looks_like_definitions;
-use crate::text_file;
+use konsul_replication::text_file;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;

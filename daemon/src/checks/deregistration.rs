@@ -5,8 +5,8 @@
 use super::catalog::RowSelection;
 use super::critical_time::LeaderPeriod;
 use super::{ChecksError, HostChecks};
-use crate::telemetry::chain;
 use futures_util::future::join_all;
+use konsul_replication::telemetry::chain;
 use konsul_state::{CatalogWrite, Deregistration};
 use std::collections::HashSet;
 use std::time::Duration;

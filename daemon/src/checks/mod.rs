@@ -59,7 +59,6 @@ pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance, l
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequester;
-use crate::tls::CheckTls;
 use boot::NewBoot;
 use check_scheduler::{CheckScheduler, RefreshRequest};
 use check_state::{CheckState, HostCatalog};
@@ -68,6 +67,7 @@ use definition_files::lowercase_id;
 use konsul_api::catalog::OUTPUT_AFTER_REBOOT;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
+use konsul_replication::tls::CheckTls;
 use konsul_state::{
     CatalogWrite, Check, CheckIdTaken, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration,
 };

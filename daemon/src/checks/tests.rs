@@ -5,10 +5,10 @@ mod ownership;
 use super::check_state::{CheckState, HostCatalog};
 use super::probe::CheckResult;
 use super::*;
-use crate::storage::ScratchState;
-use crate::watch::Watches;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use konsul_replication::storage::ScratchState;
+use konsul_replication::watch::Watches;
 use konsul_state::{
     Command, CommandTimes, FormCluster, Index, Proposal, RegistrationOrigin, SERF_HEALTH, StateError,
     VERSION_OF_SESSIONS, View, prepend_times,

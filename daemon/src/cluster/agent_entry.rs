@@ -10,10 +10,10 @@ use super::server_entry::{
     JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, RETRY_DELAY_MAX, RETRY_DELAY_MIN, describe_failed_discovery,
 };
 use super::token::{Purpose, Token};
-use crate::durable::{self, DurableError};
-use crate::raft::SupportedVersions;
-use crate::telemetry::chain;
-use crate::tls::{TlsCredentials, warn_if_exposed};
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::raft::SupportedVersions;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::{TlsCredentials, warn_if_exposed};
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use std::fmt;

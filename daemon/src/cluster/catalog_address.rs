@@ -3,9 +3,9 @@
 //! The leader asks each member for it. A member does not write it itself, because the leader owns the rows of all members.
 
 use super::local_address;
-use crate::raft::{Consensus, LocalFault, LocalFaults, local_faults};
 use bytes::Bytes;
 use ipnet::IpNet;
+use konsul_replication::raft::{Consensus, LocalFault, LocalFaults, local_faults};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;

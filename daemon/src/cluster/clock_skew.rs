@@ -1,10 +1,10 @@
 //! Compares the wall clocks of members. Clients cannot do that, because a member usually serves HTTP only to its own host.
 
-use crate::clock::Clock;
-use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{Consensus, Peer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

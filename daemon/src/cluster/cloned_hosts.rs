@@ -8,7 +8,7 @@
 //! Meanwhile, the new sessions of a copy belong to the original, and a copy with the original's address also writes its
 //! check results.
 
-use crate::clock::Timestamp;
+use konsul_replication::clock::Timestamp;
 use std::time::Duration;
 
 /// A process that is not heard for this time has probably ended. Heartbeats are sent every 2.5 seconds, and reported a second later.

@@ -1,7 +1,7 @@
 //! Determines which host names belong to the cluster. Only its own records decide this: the members, and the hosts that joined as agents.
 //! Clients own all other hosts of the catalog.
 
-use crate::raft::Consensus;
+use konsul_replication::raft::Consensus;
 use konsul_state::{StateError, View};
 
 /// A host that belongs to the cluster. The leader registers its identity, address and health.

@@ -5,12 +5,12 @@
 //!
 //! A configured name always applies. If it differs, a new server is refused, a member is reported as a problem, and an agent warns.
 
-use crate::raft::{Consensus, MemberStatus};
-use crate::tls::is_node_name;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::text_formats::node::DATACENTER_KEY;
+use konsul_replication::raft::{Consensus, MemberStatus};
+use konsul_replication::tls::is_node_name;
 use konsul_state::{Decode, DecodeError, Encode, Reader, Writer};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Limits failed attempts of unknown clients: each origin has a few, and must then wait for a while.
 
-use crate::clock::Timestamp;
+use konsul_replication::clock::Timestamp;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::Duration;

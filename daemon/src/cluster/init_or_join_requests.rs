@@ -5,8 +5,8 @@
 
 use super::token::Token;
 use crate::audit::Requester;
-use crate::telemetry::chain;
 use konsul_api::sync::lock;
+use konsul_replication::telemetry::chain;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
 

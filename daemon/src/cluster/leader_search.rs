@@ -5,7 +5,7 @@
 
 use super::discovery::Discovery;
 use super::local_address;
-use crate::raft::Consensus;
+use konsul_replication::raft::Consensus;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

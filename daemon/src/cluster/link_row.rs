@@ -1,6 +1,6 @@
 //! Changes the row with the links between this cluster and another one.
 
-use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
+use konsul_replication::raft::{Consensus, Consistency, ProposeError, ReadError};
 use konsul_state::{AuditEvent, Link, StateError, WriteLink};
 use std::time::Duration;
 use tokio::time::timeout;

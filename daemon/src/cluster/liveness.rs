@@ -6,12 +6,12 @@
 //! The reports of a server may fail to reach the leader. So the leader asks all members about an agent before it turns critical.
 
 use super::cloned_hosts::{AgentProcess, HEARTBEAT_TIMEOUT, HostProcesses};
-use crate::clock::{Clock, Timestamp};
-use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
+use konsul_replication::clock::{Clock, Timestamp};
+use konsul_replication::raft::{Consensus, Peer};
 use konsul_state::{DecodeError, Reader, Writer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;

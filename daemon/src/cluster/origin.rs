@@ -1,8 +1,8 @@
 //! The record of how this cluster was formed. With it, every member can say for good that a bootstrap token was used.
 
 use super::token::TokenId;
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"origin";

@@ -13,9 +13,9 @@
 //! writes, but the two histories never meet. For 30 days, the leader probes the excluded members, and reports a second
 //! cluster.
 
-use crate::durable::{self, DurableError};
-use crate::raft::{Consensus, ProposeError};
 use konsul_api::archive::ArchivedMember;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_state::{
     Decode, DecodeError, Encode, Reader, StateError, View, WriteClusterRecord, Writer, decode_versioned,
     encode_versioned, fields,

@@ -1,9 +1,9 @@
 //! The refusals of all members. Each member records its own and those of its agents in memory, so a list asks all of them.
 
-use crate::raft::{Consensus, MemberStatus};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::acl::PermissionDenial;
+use konsul_replication::raft::{Consensus, MemberStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;

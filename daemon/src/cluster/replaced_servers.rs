@@ -3,8 +3,8 @@
 //! Each new voter replaces one silent server. If all answer, the new voters are spares for an hour, provided that they make the number of
 //! voters even: operators and autoscaling groups often add one server, or as many as there are, before they stop the old ones.
 
-use crate::raft::{Consensus, ProposeError};
 use konsul_api::cluster::{Member, MemberState};
+use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"replaced-servers";

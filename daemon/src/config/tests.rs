@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::metrics::Metrics;
-use crate::storage::{Identity, Storage};
-use crate::watch::Watches;
 use clap::Parser;
+use konsul_replication::storage::{Identity, Storage};
+use konsul_replication::watch::Watches;
 use std::fmt::Write;
 
 /// Runs a case. Lines that start with `#env NAME=VALUE` or `#flag --name value` set the environment and the flags.

@@ -13,12 +13,12 @@ use super::{
     StorageSection, Timing, TlsConfig, TlsMode, TlsSection,
 };
 use crate::checks::AgentConfig;
-use crate::clock::rate::RateConfig;
 use crate::http::{HttpLimits, HttpsConfig};
-use crate::telemetry::LogConfig;
-use crate::telemetry::trace::TraceConfig;
-use crate::tls::{CertAndKeyFiles, CheckTls, ClientTlsConfig, is_node_name};
 use ipnet::IpNet;
+use konsul_replication::clock::rate::RateConfig;
+use konsul_replication::telemetry::LogConfig;
+use konsul_replication::telemetry::trace::TraceConfig;
+use konsul_replication::tls::{CertAndKeyFiles, CheckTls, ClientTlsConfig, is_node_name};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;

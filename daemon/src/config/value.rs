@@ -3,12 +3,12 @@
 use crate::checks::ScriptChecks;
 use crate::cluster::catalog_address::AddressSelector;
 use crate::http::NonLeaderWrites;
-use crate::raft::Consistency;
-use crate::telemetry::{LogFilter, LogFormat};
-use crate::tls::{TlsVersion, is_node_name};
 use ipnet::IpNet;
 use konsul_api::time_span;
 use konsul_net::WebProxy;
+use konsul_replication::raft::Consistency;
+use konsul_replication::telemetry::{LogFilter, LogFormat};
+use konsul_replication::tls::{TlsVersion, is_node_name};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! A cache of answers. An answer is valid until something that it depends on changes.
 
 use super::records::Reply;
-use crate::watch::{LastChangeTracker, Watch};
 use hickory_proto::op::Query;
+use konsul_replication::watch::{LastChangeTracker, Watch};
 use konsul_state::Index;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -109,9 +109,9 @@ pub(super) fn initial_entry_order(reply: &Reply) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::Watches;
     use hickory_proto::op::ResponseCode;
     use hickory_proto::rr::{Name, RecordType};
+    use konsul_replication::watch::Watches;
 
     #[test]
     fn many_small_answers_stay_within_the_size_of_the_cache() {

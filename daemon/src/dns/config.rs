@@ -1,8 +1,8 @@
 //! The configuration of the DNS interface.
 
-use crate::clock::rate::RateConfig;
 use ipnet::IpNet;
 use konsul_api::time::millis;
+use konsul_replication::clock::rate::RateConfig;
 use std::net::SocketAddr;
 use std::time::Duration;
 

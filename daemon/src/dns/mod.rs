@@ -40,7 +40,7 @@ pub use resolver::{Protocol, QueryOrigin, StateUnavailable};
 use crate::acl::AclResolver;
 use crate::link::Links;
 use crate::metrics::DnsMetrics;
-use crate::raft::{Consensus, Consistency, LocalFaults};
+use konsul_replication::raft::{Consensus, Consistency, LocalFaults};
 use responder::Responder;
 use std::future::Future;
 use std::io;

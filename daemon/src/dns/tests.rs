@@ -12,11 +12,11 @@ use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
 use super::zone::{NameCategory, Zone};
 use crate::acl::{AclResolver, Caller, Principal};
-use crate::clock::Clock;
-use crate::clock::rate::RateConfig;
 use crate::mangled::fuzz;
-use crate::storage::ScratchState;
 use hickory_proto::op::{Message, ResponseCode};
+use konsul_replication::clock::Clock;
+use konsul_replication::clock::rate::RateConfig;
+use konsul_replication::storage::ScratchState;
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command,
     CommandTimes, FormCluster, Index, Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service,

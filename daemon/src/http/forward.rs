@@ -20,12 +20,12 @@ use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, Relay, Re
 use crate::http::proxy::response_cache::{CacheHit, FromOtherDatacenter, RESPONSE_BYTES_MAX, response_index};
 use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
 use crate::http::waiter::WaiterGaugeGuard;
-use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
 use crate::upstream::difference::SharedDigest;
 use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
 use konsul_api::time::millis;
+use konsul_replication::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
 use konsul_state::Index;
 use std::time::{Duration, Instant};
 

@@ -15,9 +15,9 @@ use crate::http::protocol::pace::marked_pace;
 use crate::http::protocol::query::QueryString;
 use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
 use crate::link;
-use crate::raft::{ClientPace, Committed, Consensus, Consistency, Grouping, ProposeError};
-use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
+use konsul_replication::raft::{ClientPace, Committed, Consensus, Consistency, Grouping, ProposeError};
+use konsul_replication::storage::AclEnforcement;
 use konsul_state::{
     ANONYMOUS_ACCESSOR, AclChecked, AclWrite, Attribution, Author, Index, KeepHistory, Level, PermissionBasis,
     Proposal, Resource, StateError, View, is_host_accessor,

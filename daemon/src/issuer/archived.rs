@@ -9,7 +9,7 @@ use super::records::{TENANTS_KEY, client_record_key, clients_in, damaged_record_
 use super::signer::sealing_purpose;
 use super::tenants::{Tenant, Tenants};
 use super::{Issuer, IssuerError};
-use crate::telemetry::chain;
+use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, Store, View};
 
 fn read_archived_tenants(view: &View) -> Result<Tenants, StateError> {

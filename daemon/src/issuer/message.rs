@@ -1,7 +1,7 @@
 //! Requests between members about tokens: a node that cannot open private keys asks the leader to sign.
 
 use super::IssuerError;
-use crate::raft::{Consensus, Peer};
+use konsul_replication::raft::{Consensus, Peer};
 use konsul_state::{Decode, DecodeError, Encode, Reader, Writer, decode_versioned, encode_versioned, fields, variants};
 use std::time::Duration;
 

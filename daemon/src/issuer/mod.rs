@@ -32,11 +32,11 @@ pub use records::TenantStore;
 pub use tenants::{Tenant, Tenants};
 
 use crate::audit::Audit;
-use crate::clock::Clock;
 use crate::cluster::failure_rate_limit::FailureRateLimiter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
 use crate::metrics::IssuerMetrics;
-use crate::raft::{Consensus, MemberCallError, ProposeError, ReadError};
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{Consensus, MemberCallError, ProposeError, ReadError};
 use konsul_state::StateError;
 use signer::Signer;
 use std::net::IpAddr;

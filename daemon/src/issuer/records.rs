@@ -5,8 +5,8 @@ use super::clients::Client;
 use super::keys::KeySet;
 use super::tenants::{Tenant, Tenants};
 use crate::jwt::PublicKeys;
-use crate::raft::{Consensus, Consistency};
 use arc_swap::ArcSwap;
+use konsul_replication::raft::{Consensus, Consistency};
 use konsul_state::{DecodeError, StateError, View, WriteClusterRecord};
 use std::sync::Arc;
 

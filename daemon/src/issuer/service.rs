@@ -2,9 +2,9 @@
 
 use super::Issuer;
 use super::message::{MemberRequest, MemberResponse};
-use crate::raft::{Consistency, MemberRequestHandler, RequestingMember};
-use crate::telemetry::chain;
 use bytes::Bytes;
+use konsul_replication::raft::{Consistency, MemberRequestHandler, RequestingMember};
+use konsul_replication::telemetry::chain;
 
 impl Issuer {
     async fn handle_member_request(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {

@@ -1,7 +1,7 @@
 //! The leader advances the replacement of the cluster's CA. Each round makes at most one step.
 
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
-use crate::telemetry::chain;
+use konsul_replication::telemetry::chain;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

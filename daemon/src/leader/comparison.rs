@@ -3,7 +3,7 @@
 
 use super::LeaderDeps;
 use crate::audit::{Event, Outcome, event};
-use crate::raft::{CompareError, ComparisonResult};
+use konsul_replication::raft::{CompareError, ComparisonResult};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

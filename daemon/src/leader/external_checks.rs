@@ -2,8 +2,8 @@
 
 use super::LeaderDeps;
 use crate::checks::{RunningExternalChecks, checked_hosts};
-use crate::clock::leader::LeaderClock;
-use crate::telemetry::chain;
+use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::telemetry::chain;
 use konsul_state::{CatalogTable, HostRows, Index, StateError, View};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 //!
 //! This is no duty of a term, because a leader without a vote never begins one.
 
-use crate::raft::{Consensus, LeaderFault, Role};
+use konsul_replication::raft::{Consensus, LeaderFault, Role};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

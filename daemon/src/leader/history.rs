@@ -1,8 +1,8 @@
 //! The leader empties the history of keys while the cluster has no space for new data. Otherwise a deletion would only move values there.
 //! If only its own disk is full, it transfers leadership instead.
 
-use crate::raft::Consensus;
-use crate::telemetry::chain;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use konsul_state::{ForgetHistory, StateError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

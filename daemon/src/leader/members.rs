@@ -7,11 +7,11 @@
 use super::member_addresses::MemberAddressPoller;
 use super::{LeaderDeps, Report, ServerReport};
 use crate::cluster::catalog_address::DesiredCatalogAddress;
-use crate::raft::{Consensus, Consistency, node_uuid};
-use crate::raft_types::NodeInfo;
-use crate::telemetry::chain;
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_api::text_formats::check::UNREACHABLE_OUTPUT;
+use konsul_replication::raft::{Consensus, Consistency, node_uuid};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::telemetry::chain;
 use konsul_state::{
     CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Locality, Node, Registration, RegistrationOrigin,
     SERF_HEALTH, Service, StateError, StringPairs, View,

@@ -27,16 +27,16 @@ pub use members::CONSUL_VERSION;
 
 use crate::audit::Audit;
 use crate::checks::ExternalChecks;
-use crate::clock::Clock;
-use crate::clock::leader::LeaderClock;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::problems::record_datacenter_name;
-use crate::raft::{Consensus, Role, has_served_version};
-use crate::tasks::TaskTracker;
+use konsul_replication::clock::Clock;
+use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::raft::{Consensus, Role, has_served_version};
+use konsul_replication::tasks::TaskTracker;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

@@ -1,8 +1,8 @@
 //! The leader of a cluster that an earlier release has formed records its bootstrap token, so that the cluster remembers it for good.
 
 use crate::cluster::origin;
-use crate::raft::{Consensus, Consistency};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, Consistency};
+use konsul_replication::telemetry::chain;
 use tokio_util::sync::CancellationToken;
 
 /// Makes one attempt in each term.

@@ -2,10 +2,10 @@
 
 use super::LeaderDeps;
 use crate::audit::{Event, Outcome, event};
-use crate::clock::Timestamp;
 use crate::restart::reboot::{self, RebootProgress};
 use crate::restart::restart_lock::{RebootTurn, RestartLockError};
-use crate::telemetry::chain;
+use konsul_replication::clock::Timestamp;
+use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, View};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

@@ -3,8 +3,8 @@
 
 use super::LeaderDeps;
 use crate::audit::{Event, Outcome, event};
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{ActiveRestore, Restore, StateError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

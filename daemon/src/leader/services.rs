@@ -1,8 +1,8 @@
 //! Counts the services without a healthy instance, for an alert. Only the leader does this, so that the count exists once.
 
 use super::LeaderDeps;
-use crate::raft::{Consistency, ReadPermit};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consistency, ReadPermit};
+use konsul_replication::telemetry::chain;
 use konsul_state::{CatalogTable, CheckStatus, Index, StateError, View};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

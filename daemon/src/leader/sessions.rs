@@ -1,8 +1,8 @@
 //! The leader ends sessions that are not renewed in time.
 
 use super::LeaderDeps;
-use crate::clock::leader::LeaderClock;
-use crate::raft::Consensus;
+use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::raft::Consensus;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

@@ -1,7 +1,7 @@
 //! The leader rotates the keys that sign tokens, and removes those that are no longer needed.
 
 use crate::issuer::Issuer;
-use crate::telemetry::chain;
+use konsul_replication::telemetry::chain;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

@@ -8,22 +8,22 @@
 //! servers and rotations), and the index of the link's row (a change invalidates cached responses). Without a leader,
 //! only stale reads and DNS queries are sent.
 
-use crate::clock::Clock;
 use crate::cluster::identity::{ClusterCa, SecretSealer};
 use crate::cluster::link_row;
 use crate::cluster::token::{CONTACTS_MAX, is_contact_address};
 use crate::metrics::LinkMetrics;
-use crate::raft::Consensus;
-use crate::tasks::TaskTracker;
-use crate::telemetry::chain;
-use crate::tls::AgentTls;
 use crate::upstream::{self, Connectivity, Upstream, UpstreamError};
-use crate::watch::Topic;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use konsul_api::link::{LinkHeartbeat, LinkState};
 use konsul_api::text::from_hex;
 use konsul_api::upgrade::TOO_OLD_TEXT;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::Consensus;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::AgentTls;
+use konsul_replication::watch::Topic;
 use konsul_state::{Index, Link, OutgoingLink, WatchKind};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;

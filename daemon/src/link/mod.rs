@@ -30,7 +30,6 @@ pub use failover::{FailoverOutcome, ONLY_DRAINED_HEADER, first_with_instances};
 
 use crate::acl::{AccessError, AclResolver, Caller};
 use crate::metrics::LinkMetrics;
-use crate::telemetry::chain;
 use crate::upstream::Upstream;
 use connection::{Connection, LinkId, LinkStatus};
 use failover::{FailoverCandidate, failover_order};
@@ -40,6 +39,7 @@ use hyper::header::{HOST, HeaderMap, HeaderValue};
 use konsul_api::link::LinkState;
 use konsul_api::prepared_query::Failover;
 use konsul_api::sync::lock;
+use konsul_replication::telemetry::chain;
 use konsul_state::{Index, StateError, View};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};

@@ -2,11 +2,11 @@
 
 use super::connection::LinkStatus;
 use super::{Links, outgoing_ids};
-use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::link::{IncomingLinkInfo, LinkHealth, LinkInfo, OutgoingLinkInfo};
 use konsul_api::time::{millis, rfc3339};
+use konsul_replication::raft::{Consensus, Peer};
 use konsul_state::{Link, StateError};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -10,10 +10,10 @@ use crate::cluster::enrol::{self, JoinOutcome, JoiningNode, LinkOrigin, RefusalC
 use crate::cluster::identity::{ClusterCa, SecretSealer};
 use crate::cluster::link_row::{self, LinkChangeError};
 use crate::cluster::token::{BadToken, Purpose, Token};
-use crate::raft::{Consistency, SupportedVersions};
-use crate::telemetry::chain;
-use crate::tls::is_node_name;
 use konsul_api::number::to_u64;
+use konsul_replication::raft::{Consistency, SupportedVersions};
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::is_node_name;
 use konsul_state::{AuditEvent, Link, OutgoingLink, RowLimit};
 use rcgen::KeyPair;
 

@@ -1,6 +1,6 @@
 //! The standard `process_*` metrics, which are read from the kernel at each request, and the time.
 
-use crate::telemetry::{self, trace};
+use konsul_replication::telemetry::{self, trace};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;

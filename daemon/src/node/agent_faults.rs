@@ -2,10 +2,10 @@
 
 use super::remote_catalog::RemoteCatalog;
 use crate::checks::{Catalog as _, CatalogError, LOCAL_FAULTS_CHECK_ID, RowSelection};
-use crate::raft::{LocalFault, LocalFaults};
-use crate::telemetry::chain;
 use crate::upstream::{Upstream, channel_failure, runs_unsupported_release};
 use konsul_api::upgrade::TOO_OLD_TEXT;
+use konsul_replication::raft::{LocalFault, LocalFaults};
+use konsul_replication::telemetry::chain;
 use konsul_state::{CatalogWrite, Check, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin};
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,6 @@ use super::{
     ExitReason, HttpServer, NodeError, agent_faults, build, host_address, listen, read_token_file, rejoin, self_check,
     supervise, tls_ports,
 };
-use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::identity::CertificateFiles;
@@ -22,18 +21,19 @@ use crate::cluster::init_or_join_requests::{self, InitOrJoinReceiver};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::{Config, LoadedConfig};
 use crate::dns::{self, forwarder, forwarder::ForwarderResources};
-use crate::durable::DurableError;
 use crate::http::{self, AgentResources, HostContext, Listeners, PendingChanges};
 use crate::metrics::Metrics;
-use crate::raft::{LocalFault, LocalFaults};
 use crate::shutdown::ReloadSignals;
-use crate::storage;
-use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
-use crate::tasks::TaskTracker;
-use crate::telemetry::{chain, events};
-use crate::tls::{AgentTls, warn_if_exposed};
 use crate::upstream::{Connectivity, Upstream};
 use konsul_api::catalog::VERSION_META_KEY;
+use konsul_replication::clock::Clock;
+use konsul_replication::durable::DurableError;
+use konsul_replication::raft::{LocalFault, LocalFaults};
+use konsul_replication::storage;
+use konsul_replication::systemd::{ReadyCondition, Supervisor, UnitStatus};
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::telemetry::{chain, events};
+use konsul_replication::tls::{AgentTls, warn_if_exposed};
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,7 +4,6 @@ use super::catalog::LocalCatalog;
 use super::listen::{closed_address_fault, dns_port_fault};
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, ChecksTask, ExternalChecks, HostChecks, HostChecksSetup};
-use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
@@ -17,11 +16,12 @@ use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, Pend
 use crate::issuer::Issuer;
 use crate::leader::{LeaderConfig, LeaderDeps, Resignations};
 use crate::metrics::Metrics;
-use crate::peer::{LocalIdentity, Transport};
-use crate::raft::{LocalFaults, RaftConfig};
-use crate::raft_types::NodeInfo;
-use crate::storage::Identity;
-use crate::tls::{AgentTls, PeerTls, TlsError};
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{LocalIdentity, Transport};
+use konsul_replication::raft::{LocalFaults, RaftConfig};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::storage::Identity;
+use konsul_replication::tls::{AgentTls, PeerTls, TlsError};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub(super) fn raft_config(config: &Config) -> RaftConfig {
         propose_timeout: raft.propose_timeout,
         inflight_bytes_max: bytes_as_usize(raft.inflight_bytes_max),
         // One command and its envelope must fit into one frame between nodes.
-        command_bytes_max: bytes_as_usize(raft.inflight_bytes_max).min(crate::peer::FRAME_BYTES_MAX / 2),
+        command_bytes_max: bytes_as_usize(raft.inflight_bytes_max).min(konsul_replication::peer::FRAME_BYTES_MAX / 2),
         entries_per_append_max: raft.payload_entries,
         snapshot_entries: raft.snapshot_entries,
         keep_entries: raft.keep_entries,

@@ -2,15 +2,15 @@
 
 use super::build::TransportError;
 use super::{NodeError, build};
-use crate::clock::Clock;
 use crate::cluster::ca::SealingKeys;
 use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinPrerequisites, JoinPrerequisitesDeps, PeerPort};
 use crate::cluster::new_node;
 use crate::config::Config;
-use crate::peer::Transport;
-use crate::raft::Consensus;
-use crate::tasks::TaskTracker;
-use crate::telemetry::chain;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::Transport;
+use konsul_replication::raft::Consensus;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::telemetry::chain;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

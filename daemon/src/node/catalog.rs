@@ -3,8 +3,8 @@
 use crate::checks::{
     Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, subscribe, subscribe_to_health,
 };
-use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
 use futures_util::future::BoxFuture;
+use konsul_replication::raft::{Consensus, Consistency, ProposeError, ReadError};
 use konsul_state::{CatalogWrite, HostRows, StateError, View};
 use std::time::Duration;
 

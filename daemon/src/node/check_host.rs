@@ -5,7 +5,7 @@ use super::NodeError;
 use super::data_dir::ensure_own_data_dir;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::config::{Config, Problem};
-use crate::telemetry::chain;
+use konsul_replication::telemetry::chain;
 use rustix::fs::{Access, access};
 use rustix::process::{Resource, getrlimit};
 use std::env;

@@ -1,7 +1,7 @@
 //! Refuses a data directory that has another owner, and gives advice for one that cannot be opened.
 
-use crate::storage::OpenError;
 use konsul_api::error::error_and_causes;
+use konsul_replication::storage::OpenError;
 use rustix::process::geteuid;
 use std::error::Error;
 use std::io;

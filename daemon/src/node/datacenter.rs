@@ -3,7 +3,7 @@
 use super::NodeError;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::config::Config;
-use crate::durable::{self, DurableError};
+use konsul_replication::durable::{self, DurableError};
 use std::io::ErrorKind;
 use std::path::Path;
 

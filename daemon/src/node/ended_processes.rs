@@ -3,8 +3,8 @@
 //! Servers remember a process for some seconds after its last heartbeat, and meanwhile suspect a newer one of running on a copy of the
 //! host. So a process passes its number on to its successor, which tells the servers not to wait for it.
 
-use crate::durable;
-use crate::telemetry::chain;
+use konsul_replication::durable;
+use konsul_replication::telemetry::chain;
 use std::fs;
 use std::path::Path;
 

@@ -12,9 +12,9 @@ use crate::cluster::init_or_join_requests::{
 use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
-use crate::durable;
-use crate::storage::Identity;
 use konsul_api::text_formats::node::INIT_COMMAND;
+use konsul_replication::durable;
+use konsul_replication::storage::Identity;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;

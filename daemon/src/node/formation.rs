@@ -2,12 +2,12 @@
 
 use super::NodeError;
 use crate::audit::Requester;
-use crate::clock::Clock;
 use crate::cluster::forming::access;
 use crate::cluster::forming::bootstrap_token::{self, Founding};
 use crate::cluster::origin::{Origin, OriginError};
-use crate::raft::Consensus;
-use crate::telemetry::chain;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use konsul_state::{AdmitMember, VERSION_MAX};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

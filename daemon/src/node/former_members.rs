@@ -4,14 +4,14 @@
 //! members, and records its findings in the replicated state, where `problems` reads them.
 
 use super::member_probe::probe;
-use crate::clock::Clock;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::metrics::PeerMetrics;
-use crate::peer::{LocalIdentity, Pool, Transport};
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::recover::SurveyReply;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{LocalIdentity, Pool, Transport};
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::StateError;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,7 +2,6 @@
 
 use crate::acl::Refusals;
 use crate::backup::restore_check;
-use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
@@ -17,18 +16,19 @@ use crate::cluster::token::Token;
 use crate::issuer::{Issuer, MESSAGE_TAG};
 use crate::leader::{RESIGNATION_TAG, Resignations};
 use crate::link::{self, Links};
-use crate::peer::{
+use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{
     AgentConnection, DiskStateTracker, Greeting, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
     PeerIdentity,
 };
-use crate::raft::{Consensus, MemberRequestHandler, RequestingMember, is_outpaced};
-use crate::raft_types::{
+use konsul_replication::raft::{Consensus, MemberRequestHandler, RequestingMember, is_outpaced};
+use konsul_replication::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
-use crate::storage::{SnapshotFile, SpaceMonitor};
-use arc_swap::{ArcSwap, ArcSwapOption};
-use bytes::Bytes;
+use konsul_replication::storage::{SnapshotFile, SpaceMonitor};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};

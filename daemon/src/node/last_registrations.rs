@@ -7,13 +7,13 @@ use super::remote_catalog::RemoteCatalog;
 use crate::backup::group_into_registrations;
 use crate::checks::{Catalog as _, Job, LOCAL_FAULTS_CHECK_ID, Probe, is_agent_managed};
 use crate::cluster::agent_entry::AgentIdentity;
-use crate::durable;
-use crate::telemetry::chain;
 use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use hyper::{Method, StatusCode};
 use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, SHUTDOWN_CHECK_ID};
+use konsul_replication::durable;
+use konsul_replication::telemetry::chain;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Proposal as _, Registration,
     Service, VERSION_MAX,

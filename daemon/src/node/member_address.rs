@@ -5,9 +5,9 @@
 //! membership gets a new address only after another member has reached the node there, unless it is the only voter.
 
 use crate::cluster::local_address;
-use crate::durable;
-use crate::raft::Consensus;
-use crate::telemetry::chain;
+use konsul_replication::durable;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Keeps a copy of what a member needs to contact its cluster. The original is in the log, and this copy is read only if that is damaged.
 
 use crate::cluster::identity::{ClusterCa, ClusterCaError};
-use crate::durable::{self, DurableError};
-use crate::raft::Consensus;
-use crate::storage::Identity;
-use crate::telemetry::chain;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::raft::Consensus;
+use konsul_replication::storage::Identity;
+use konsul_replication::telemetry::chain;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! Asks a node for its epoch and the end of its log. The handshake between members has both.
 
-use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
-use crate::raft::probe_member;
 use konsul_api::error::root_cause_text;
 use konsul_api::recover::{LogPosition, SurveyReply};
+use konsul_replication::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
+use konsul_replication::raft::probe_member;
 use rustls::{AlertDescription, CertificateError};
 use std::error::Error;
 use std::io;

@@ -9,8 +9,8 @@ use crate::cluster::leader_search;
 use crate::config::Config;
 use crate::leader::{self, LeaderDeps};
 use crate::problems::record_two_voters;
-use crate::raft::Consensus;
-use crate::tasks::TaskTracker;
+use konsul_replication::raft::Consensus;
+use konsul_replication::tasks::TaskTracker;
 use tokio_util::sync::CancellationToken;
 
 /// Starts all background tasks, which run until `stop`.

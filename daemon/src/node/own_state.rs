@@ -1,6 +1,6 @@
 //! Says whether the state of this node is one from which it may answer clients.
 
-use crate::raft::{self, Consensus};
+use konsul_replication::raft::{self, Consensus};
 
 /// Returns whether this node has applied the log entry that made it a member, and so everything that the cluster had before.
 pub(super) fn has_applied_own_join(consensus: &Consensus) -> bool {

@@ -4,9 +4,9 @@
 //! runtime directory, which systemd deletes after each stop. `ExecStartPost=` reads a mark of this process there.
 
 use crate::config::Config;
-use crate::telemetry::chain;
 use crate::upstream::{self, Upstream};
 use hyper::Method;
+use konsul_replication::telemetry::chain;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;

@@ -6,8 +6,8 @@
 use crate::audit::{event, format_origin};
 use crate::backup::{RestoreError, first_index_after_jump, mark_lost_members_absent};
 use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
-use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
-use crate::telemetry::chain;
+use konsul_replication::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
+use konsul_replication::telemetry::chain;
 use konsul_state::{AuditEvent, Index, StateError, WriteClusterRecord};
 use std::path::Path;
 use std::time::{Duration, Instant};

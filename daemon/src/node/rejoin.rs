@@ -7,16 +7,16 @@
 //! again if it was one. In a cluster of static peers that has issued no token, none is needed.
 
 use super::{NodeError, TokenFileError};
-use crate::clock::Clock;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
 use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact_address};
-use crate::durable::{self, DurableError};
-use crate::peer::DiskStateTracker;
-use crate::raft::{Consensus, Peer};
-use crate::storage::{self, StorageConfig};
-use crate::telemetry::{chain, events};
 use konsul_api::time::millis;
+use konsul_replication::clock::Clock;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::peer::DiskStateTracker;
+use konsul_replication::raft::{Consensus, Peer};
+use konsul_replication::storage::{self, StorageConfig};
+use konsul_replication::telemetry::{chain, events};
 use konsul_state::{AuditEvent, CreateJoinToken, JoinRole, NotApplied};
 use ring::rand::SystemRandom;
 use std::io;

@@ -2,16 +2,16 @@
 
 use super::member_probe;
 use super::rejoin::DISCARDED_WRITES_FILE;
-use crate::clock::Clock;
 use crate::cluster::identity::{CERTIFICATE_FAULT, CertificateFiles, CertificateStatus};
 use crate::http::{HostContext, LiveLimits};
 use crate::metrics::RefusalCounters;
-use crate::peer::Pool;
-use crate::raft::{Consensus, LocalFault, LocalFaults};
-use crate::tls::AgentTls;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
 use konsul_api::recover::SurveyReply;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::Pool;
+use konsul_replication::raft::{Consensus, LocalFault, LocalFaults};
+use konsul_replication::tls::AgentTls;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};

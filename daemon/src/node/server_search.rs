@@ -8,8 +8,8 @@ use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJ
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::http::HostContext;
-use crate::tls::PeerTls;
 use crate::upstream::Upstream;
+use konsul_replication::tls::PeerTls;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -17,7 +17,6 @@ use super::{
 };
 use crate::acl::AclResolver;
 use crate::audit::Audit;
-use crate::clock::Clock;
 use crate::cluster::enrol::{Enroller, EnrollerDeps};
 use crate::cluster::forming::bootstrap_token::BootstrapState;
 use crate::cluster::identity::{
@@ -34,13 +33,14 @@ use crate::issuer::Issuer;
 use crate::leader::Resignations;
 use crate::link::{LinkDeps, Links};
 use crate::metrics::Metrics;
-use crate::peer::{self, Limits, Pool, Transport};
-use crate::raft::{self, Consensus, ConsensusInputs};
 use crate::shutdown::ReloadSignals;
-use crate::storage::{Identity, SpaceMonitor};
-use crate::systemd::{ReadyCondition, Supervisor};
-use crate::tasks::TaskTracker;
 use konsul_api::epoch::recovery_count;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{self, Limits, Pool, Transport};
+use konsul_replication::raft::{self, Consensus, ConsensusInputs};
+use konsul_replication::storage::{Identity, SpaceMonitor};
+use konsul_replication::systemd::{ReadyCondition, Supervisor};
+use konsul_replication::tasks::TaskTracker;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;

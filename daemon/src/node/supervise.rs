@@ -3,11 +3,11 @@
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::origin;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
-use crate::raft::{Consensus, Consistency};
 use crate::restart::restart_lock;
-use crate::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
-use crate::tasks::TaskTracker;
-use crate::telemetry::{self, events};
+use konsul_replication::raft::{Consensus, Consistency};
+use konsul_replication::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::telemetry::{self, events};
 use std::collections::BTreeMap;
 use std::io;
 use std::mem::discriminant;

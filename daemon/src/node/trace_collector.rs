@@ -1,10 +1,10 @@
 //! Sends traces to the collector. Each request uses a new connection, because the collector is nearby or the requests are large.
 
 use crate::fetch::{self, Request};
-use crate::telemetry::trace::{Collector, CollectorError, TraceConfig};
-use crate::text_file;
-use crate::tls::ServerTrust;
 use bytes::Bytes;
+use konsul_replication::telemetry::trace::{Collector, CollectorError, TraceConfig};
+use konsul_replication::text_file;
+use konsul_replication::tls::ServerTrust;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
@@ -125,7 +125,7 @@ mod tests {
         let ((issuer, known), (_, other)) = (ca("ca.pem"), ca("other.pem"));
         let key = KeyPair::generate().unwrap();
         let leaf = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
-        let provider = crate::tls::crypto_provider();
+        let provider = konsul_replication::tls::crypto_provider();
         let server =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();

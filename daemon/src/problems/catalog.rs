@@ -313,7 +313,7 @@ fn truncate_output(output: &str) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::storage::ScratchState;
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{
         CatalogWrite, CheckStatus, Command, CommandTimes, FormCluster, Index, KvWrite, Node, Outcome, Registration,
         VERSION_MAX, prepend_times,

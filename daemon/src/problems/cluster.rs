@@ -4,10 +4,10 @@ use super::wording::{about_member, with_effect};
 use crate::backup::{BackupRun, LastBackupRuns};
 use crate::cluster::ca::RotationStage;
 use crate::cluster::identity::{CA_WARNING_PERIOD_MS, CertificateStatus};
-use crate::tls::CertInfo;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_replication::tls::CertInfo;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 
 use super::cluster::{AWAITS_STATE_TEXT, awaits_state, member_problem_id};
 use super::wording::{about_member, with_effect};
-use crate::raft::{LocalFault, MemberFault};
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_replication::raft::{LocalFault, MemberFault};
 use std::collections::BTreeMap;
 
 /// Adds the faults that members report of themselves. Such a member is also silent or behind, and its report is the better description.

@@ -5,10 +5,10 @@
 
 use crate::acl::AclGuard;
 use crate::backup::{ReportError, decode_or_default, update_record};
-use crate::raft::{Consensus, Consistency};
-use crate::telemetry::chain;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_replication::raft::{Consensus, Consistency};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Identities, Level, Resource, Row, StateError, View, encode_versioned, fields};
 use std::time::Duration;
 use uuid::Uuid;

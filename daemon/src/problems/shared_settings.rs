@@ -1,10 +1,10 @@
 //! The settings of `konsul.toml` that should be equal on all voters. Each member records its own, as it does for those of backups.
 
 use crate::backup::{ReportError, decode_or_default, update_record};
-use crate::raft::Consensus;
-use crate::telemetry::chain;
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, VERSION_OF_SAFE_DEFAULTS, View, encode_versioned, fields};
 use std::time::Duration;
 use tokio::sync::watch;

@@ -4,13 +4,13 @@
 //! nodes the same response, also after a restart. They count at once if no such join is expected: after a removal, or with a bootstrap token.
 
 use super::wording::with_effect;
-use crate::clock::Clock;
 use crate::cluster::origin::Origin;
-use crate::raft::{Consensus, ProposeError};
-use crate::telemetry::chain;
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Problem, ProblemReason, Severity};
 use konsul_api::time::millis;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{Consensus, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned};
 use std::time::{Duration, Instant};
 

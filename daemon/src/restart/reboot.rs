@@ -6,9 +6,9 @@
 
 use super::reboot_impact::{HealthBaseline, RebootImpact};
 use super::restart_lock::{self, HostBoot, RebootTurn, RestartLock, RestartLockError};
-use crate::raft::{Consensus, Consistency};
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::reboot::RebootAssessment;
+use konsul_replication::raft::{Consensus, Consistency};
 use konsul_state::{
     CheckStatus, SERF_HEALTH, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields,
 };

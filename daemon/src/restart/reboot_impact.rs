@@ -225,8 +225,8 @@ impl HealthBaseline {
 mod tests {
     use super::*;
     use crate::checks::CheckDefinition;
-    use crate::storage::ScratchState;
     use konsul_api::catalog::OUTPUT_AFTER_REBOOT;
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{
         CatalogWrite, Command, CommandTimes, FormCluster, Index, Node, Registration, Service, VERSION_MAX,
         prepend_times,

@@ -7,7 +7,7 @@
 //! Knows nothing about: who asked for the restart, whether the others can do without the host.
 
 use super::reboot_impact::HealthBaseline;
-use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
+use konsul_replication::raft::{Consensus, Consistency, ProposeError, ReadError};
 use konsul_state::{DecodeError, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 /// Key of the record.

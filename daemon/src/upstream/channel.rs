@@ -10,13 +10,13 @@
 use super::connection::SendFailure;
 use super::dialer::Dialer;
 use super::{Body, UpstreamError, leader_address_request, read_full_response, time_since_boot};
-use crate::tls::AgentProtocol;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::rt::Executor as _;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use konsul_api::sync::lock;
+use konsul_replication::tls::AgentProtocol;
 use socket2::SockRef;
 use std::error::Error as _;
 use std::io::{self, ErrorKind};

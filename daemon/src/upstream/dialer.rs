@@ -2,11 +2,11 @@
 
 use super::CONNECT_TIMEOUT;
 use super::connection::{HeartbeatStream, Http1Connection};
-use crate::tasks::TaskTracker;
-use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
 use hyper::rt::Executor;
 use hyper_util::rt::TokioIo;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::tls::{AgentProtocol, AgentTls};
 use rustix::net::sockopt;
 use std::io;
 use std::time::Duration;

@@ -5,7 +5,7 @@ mod dns;
 pub(crate) mod moto;
 
 use crate::support::wait::give_up;
-use konsuld::clock::Clock;
+use konsul_replication::clock::Clock;
 use konsuld::cluster::discovery::{ContactPoint, Discovery, DiscoveryConfig};
 use konsuld::metrics::Metrics;
 use std::io::Write;

@@ -72,7 +72,7 @@ impl TlsPort {
         let exported = konsulctl::run_ok(server, "ca export");
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(exported.as_bytes()).map(Result::unwrap));
-        let config = ClientConfig::builder_with_provider(konsuld::tls::crypto_provider());
+        let config = ClientConfig::builder_with_provider(konsul_replication::tls::crypto_provider());
         let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         TlsPort { address, config: Arc::new(config.with_no_client_auth()) }
     }

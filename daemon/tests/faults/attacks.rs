@@ -9,16 +9,16 @@ use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, net, skip, wait_until};
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
-use konsuld::clock::Clock;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{LocalIdentity, Pool, Transport, enrol};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::tls::{JoinTrust, MemberId, PeerTls, TlsCredentials, TlsVersion};
 use konsuld::cluster::ca::{Ca, IssueTimeAndLifetime, Subject, new_csr};
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{EnrolRequest, JoinOutcome, JoiningNode, RefusalCode, TokenProofEnvelope, request_join};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::metrics::PeerMetrics;
-use konsuld::peer::{LocalIdentity, Pool, Transport, enrol};
-use konsuld::raft_types::NodeInfo;
-use konsuld::tls::{JoinTrust, MemberId, PeerTls, TlsCredentials, TlsVersion};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,7 +58,7 @@ impl Attacker {
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),
             http_url: String::new(),
-            versions: konsuld::raft::SupportedVersions::THIS_BINARY,
+            versions: konsul_replication::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
             key,
         }
@@ -86,7 +86,7 @@ impl Attacker {
             http_url: String::new(),
             wants_to_form_cluster: false,
             csr: new_csr().unwrap().1,
-            versions: konsuld::raft::SupportedVersions::THIS_BINARY,
+            versions: konsul_replication::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
         };
         let request = TokenProofEnvelope { body: &body.encode(), proof: None }.encode();

@@ -2,6 +2,9 @@
 
 use crate::identity::forged::{unknown_token, with_wrong_secret};
 use crate::identity::node::{Node, applicant, can_write, now_ms, port, response_text, wait_for};
+use konsul_replication::peer::{EnrolError, enrol};
+use konsul_replication::raft::SupportedVersions;
+use konsul_replication::tls::JoinTrust;
 use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
@@ -10,9 +13,6 @@ use konsuld::cluster::enrol::{
 };
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{self, ProofBinding, Purpose, SignerRole, Token};
-use konsuld::peer::{EnrolError, enrol};
-use konsuld::raft::SupportedVersions;
-use konsuld::tls::JoinTrust;
 use std::collections::HashMap;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -179,7 +179,7 @@ async fn a_join_request_replayed_on_another_connection_is_refused() {
         b"something else".to_vec()
     };
     enrol(&n1.rpc, &trust, record, HOUR).await.unwrap();
-    let response = |enrolled: konsuld::peer::EnrolResponse| {
+    let response = |enrolled: konsul_replication::peer::EnrolResponse| {
         let envelope = TokenProofEnvelope::decode(&enrolled.payload).unwrap();
         EnrolResponse::decode(envelope.body).unwrap()
     };

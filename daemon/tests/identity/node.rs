@@ -1,11 +1,25 @@
 //! A node that consists only of storage, consensus, the peer port, and the parts that maintain its identity.
 
 use bytes::Bytes;
+use konsul_replication::clock::Clock;
+use konsul_replication::clock::rate::RateConfig;
+use konsul_replication::peer::{
+    Greeting, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool,
+    Transport, serve,
+};
+use konsul_replication::raft::{
+    AutopilotConfig, Consensus, ConsensusInputs, LocalFaults, RaftConfig, RequestingMember, SupportedVersions,
+};
+use konsul_replication::raft_types::{
+    AppendEntriesRequest, AppendResponse, ElectionCause, NodeInfo, SnapshotMeta, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
+};
+use konsul_replication::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
+use konsul_replication::tls::{CheckTls, MemberId, PeerTls, TlsCredentials, TlsVersion};
+use konsul_replication::watch::Watches;
 use konsul_state::{CreateJoinToken, JoinRole};
 use konsuld::audit::Audit;
 use konsuld::checks::ExternalChecks;
-use konsuld::clock::Clock;
-use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::ca::{IssueTimeAndLifetime, SealingKeys, Subject};
 use konsuld::cluster::catalog_address::CatalogAddressResolver;
 use konsuld::cluster::datacenter::ReportedDatacenter;
@@ -17,20 +31,6 @@ use konsuld::issuer::Issuer;
 use konsuld::leader::{self, LeaderConfig, LeaderDeps};
 use konsuld::metrics::Metrics;
 use konsuld::node::LocalCatalog;
-use konsuld::peer::{
-    Greeting, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool,
-    Transport, serve,
-};
-use konsuld::raft::{
-    AutopilotConfig, Consensus, ConsensusInputs, LocalFaults, RaftConfig, RequestingMember, SupportedVersions,
-};
-use konsuld::raft_types::{
-    AppendEntriesRequest, AppendResponse, ElectionCause, NodeInfo, SnapshotMeta, SnapshotResponse,
-    TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
-};
-use konsuld::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
-use konsuld::tls::{CheckTls, MemberId, PeerTls, TlsCredentials, TlsVersion};
-use konsuld::watch::Watches;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;

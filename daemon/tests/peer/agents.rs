@@ -3,8 +3,8 @@
 use crate::peer::cluster_ca::{material, new_ca, transport};
 use crate::peer::fake::{CLUSTER, Server};
 use crate::peer::refused::CLOSE_TIMEOUT;
-use konsuld::peer::{Limits, Transport};
-use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsVersion};
+use konsul_replication::peer::{Limits, Transport};
+use konsul_replication::tls::{AgentProtocol, AgentTls, PeerTls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::NamedGroup;
 use sha2::{Digest as _, Sha256};

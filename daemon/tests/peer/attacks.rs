@@ -5,7 +5,7 @@ use crate::peer::fake::{Server, connect_as};
 use crate::peer::old_tls::tls_1_1_hello;
 use crate::peer::refused::{CLOSE_TIMEOUT, code, identity, refusal};
 use bytes::Bytes;
-use konsuld::peer::{CallError, ConnectError, HandshakeError, NodeIdStatus, NotSentReason, RefusedCode};
+use konsul_replication::peer::{CallError, ConnectError, HandshakeError, NodeIdStatus, NotSentReason, RefusedCode};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -127,7 +127,7 @@ async fn a_node_of_the_epoch_before_a_recovery_is_refused() {
         (7, RefusedCode::ServerEpochOutdated),
         (3_000_001, RefusedCode::ConflictingEpochs),
     ] {
-        let pool = connect_as(transport(&beta), konsuld::peer::LocalIdentity { epoch, ..member(2, "beta") });
+        let pool = connect_as(transport(&beta), konsul_replication::peer::LocalIdentity { epoch, ..member(2, "beta") });
         assert_eq!(code(&*refusal(&pool, &server.info, 1).await), expected);
         let reported = tokio::time::timeout(Duration::from_millis(1), pool.until_epoch_outdated()).await;
         assert_eq!(
@@ -141,9 +141,9 @@ async fn a_node_of_the_epoch_before_a_recovery_is_refused() {
 #[tokio::test]
 async fn tls_1_1_is_refused() {
     let ca = new_ca();
-    for min_version in [konsuld::tls::TlsVersion::V1_2, konsuld::tls::TlsVersion::V1_3] {
-        let tls = konsuld::tls::PeerTls::from_credentials(&material(&ca, 1, "alpha"), min_version).unwrap();
-        let server = Server::start(konsuld::peer::Transport::Tls(tls)).await;
+    for min_version in [konsul_replication::tls::TlsVersion::V1_2, konsul_replication::tls::TlsVersion::V1_3] {
+        let tls = konsul_replication::tls::PeerTls::from_credentials(&material(&ca, 1, "alpha"), min_version).unwrap();
+        let server = Server::start(konsul_replication::peer::Transport::Tls(tls)).await;
         let mut raw = TcpStream::connect(server.address).await.unwrap();
         raw.write_all(&tls_1_1_hello()).await.unwrap();
         let mut heard = Vec::new();
@@ -177,9 +177,9 @@ async fn replacing_certificates_keeps_open_connections_and_applies_to_new_ones()
     let (old, new) = (new_ca(), new_ca());
     let (mut alpha, mut beta) = (material(&old, 1, "alpha"), material(&old, 2, "beta"));
     let server_tls = tls(&alpha);
-    let server = Server::start(konsuld::peer::Transport::Tls(server_tls.clone())).await;
+    let server = Server::start(konsul_replication::peer::Transport::Tls(server_tls.clone())).await;
     let client_tls = tls(&beta);
-    let pool = connect_as(konsuld::peer::Transport::Tls(client_tls.clone()), member(2, "beta"));
+    let pool = connect_as(konsul_replication::peer::Transport::Tls(client_tls.clone()), member(2, "beta"));
     let say = |text: &'static str| pool.call(1, &server.info, Bytes::from_static(text.as_bytes()), LONG_TIMEOUT);
     say("before").await.unwrap();
     // This is a complete rotation: trust both CAs, sign with the new one, and remove the old one.
@@ -196,7 +196,7 @@ async fn replacing_certificates_keeps_open_connections_and_applies_to_new_ones()
     }
     say("exchanged").await.unwrap();
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1, "one handshake, hence one connection");
-    let fresh = connect_as(konsuld::peer::Transport::Tls(client_tls), member(2, "beta"));
+    let fresh = connect_as(konsul_replication::peer::Transport::Tls(client_tls), member(2, "beta"));
     fresh.call(1, &server.info, Bytes::from_static(b"new"), LONG_TIMEOUT).await.unwrap();
     let late = connect_as(transport(&material(&old, 3, "gamma")), member(3, "gamma"));
     assert!(late.call(1, &server.info, Bytes::from_static(b"old"), LONG_TIMEOUT).await.is_err());

@@ -3,8 +3,8 @@
 use crate::peer::certs::TestCa;
 use crate::peer::fake::{BARRIER_CALLS, CLUSTER, Server, client_identity, connect_as, echo_response, pair};
 use bytes::Bytes;
-use konsuld::peer::{CallError, LocalIdentity, NoResponseReason, NotSentReason, Transport};
-use konsuld::raft_types::NodeInfo;
+use konsul_replication::peer::{CallError, LocalIdentity, NoResponseReason, NotSentReason, Transport};
+use konsul_replication::raft_types::NodeInfo;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -92,13 +92,13 @@ async fn a_peer_before_1_1_0_gets_no_request_and_is_named() {
     *server.handler.lease.lock().unwrap() = None;
     let error = pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap_err();
     assert!(error.is_peer_too_old(), "{error:?}");
-    assert!(konsuld::telemetry::chain(&error).contains("alpha runs a Konsul before 1.1.0"), "{error:?}");
+    assert!(konsul_replication::telemetry::chain(&error).contains("alpha runs a Konsul before 1.1.0"), "{error:?}");
 }
 
 #[tokio::test]
 async fn a_request_longer_than_a_frame_is_not_sent() {
     let (_ca, server, pool) = pair().await;
-    let request = Bytes::from(vec![0; konsuld::peer::FRAME_BYTES_MAX]);
+    let request = Bytes::from(vec![0; konsul_replication::peer::FRAME_BYTES_MAX]);
     let error = pool.call(1, &server.info, request, LONG_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent { reason: NotSentReason::RequestTooLong { .. }, .. }), "{error:?}");
 }

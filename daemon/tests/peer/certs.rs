@@ -1,6 +1,6 @@
 //! A certificate authority and certificates for nodes, created for one test.
 
-use konsuld::tls::{PeerTls, TlsConfig, TlsVersion};
+use konsul_replication::tls::{PeerTls, TlsConfig, TlsVersion};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType};
 use std::path::PathBuf;
 use tempfile::TempDir;

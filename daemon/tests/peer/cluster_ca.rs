@@ -1,10 +1,10 @@
 //! Certificates of a cluster's own CA, issued in the same way as by the leader.
 
 use crate::peer::fake::CLUSTER;
-use konsuld::clock::Clock;
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{LocalIdentity, Transport};
+use konsul_replication::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
 use konsuld::cluster::ca::{Ca, IssueTimeAndLifetime, Subject, new_csr};
-use konsuld::peer::{LocalIdentity, Transport};
-use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
 use std::time::Duration;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);

@@ -2,16 +2,16 @@
 
 use crate::peer::certs::TestCa;
 use bytes::Bytes;
-use konsuld::metrics::PeerMetrics;
-use konsuld::peer::{
+use konsul_replication::peer::{
     AgentConnection, Encryption, Greeting, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus,
     PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
-use konsuld::raft_types::{
+use konsul_replication::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
-use konsuld::storage::SnapshotFile;
+use konsul_replication::storage::SnapshotFile;
+use konsuld::metrics::PeerMetrics;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

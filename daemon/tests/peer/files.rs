@@ -3,8 +3,8 @@
 use crate::peer::certs::TestCa;
 use crate::peer::fake::{Server, client_identity, connect_as};
 use bytes::Bytes;
-use konsuld::peer::Transport;
-use konsuld::tls::{PeerTls, TlsConfig, TlsError};
+use konsul_replication::peer::Transport;
+use konsul_replication::tls::{PeerTls, TlsConfig, TlsError};
 use std::time::Duration;
 
 #[test]
@@ -147,7 +147,7 @@ async fn a_reload_uses_renewed_certificate_files_and_ignores_invalid_ones() {
     let call = |name: &'static str, id| {
         let pool = connect_as(
             Transport::Tls(ca.tls(name)),
-            konsuld::peer::LocalIdentity { node_id: id, name: name.to_owned(), ..client_identity() },
+            konsul_replication::peer::LocalIdentity { node_id: id, name: name.to_owned(), ..client_identity() },
         );
         let info = server.info.clone();
         async move { pool.call(1, &info, Bytes::from_static(b"hi"), Duration::from_secs(30)).await }

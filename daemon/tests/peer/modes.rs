@@ -4,7 +4,7 @@ use crate::peer::cluster_ca::{material, member, new_ca, tls};
 use crate::peer::fake::{Server, connect_as};
 use crate::peer::refused::refusal;
 use bytes::Bytes;
-use konsuld::peer::{ConnectError, Encryption, Transport};
+use konsul_replication::peer::{ConnectError, Encryption, Transport};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -3,12 +3,12 @@
 use crate::peer::certs::TestCa;
 use crate::peer::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, other_vote, pair, vote};
 use bytes::Bytes;
-use konsuld::peer::{PeerClient, Pool, Transport};
-use konsuld::raft_types::{
+use konsul_replication::peer::{PeerClient, Pool, Transport};
+use konsul_replication::raft_types::{
     AppendEntriesRequest, CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LogId, Membership, SnapshotMeta,
     StoredMembership, TransferLeaderError, TransferLeaderRequest, TypeConfig, VoteRequest,
 };
-use konsuld::storage::SnapshotFile;
+use konsul_replication::storage::SnapshotFile;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -160,7 +160,7 @@ fn never() -> std::future::Pending<ReplicationClosed> {
 }
 
 fn files_in(server: &Server) -> usize {
-    use konsuld::peer::PeerHandler;
+    use konsul_replication::peer::PeerHandler;
     std::fs::read_dir(server.handler.snapshot_dir()).unwrap().count()
 }
 

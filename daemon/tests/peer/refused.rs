@@ -3,10 +3,10 @@
 use crate::peer::certs::TestCa;
 use crate::peer::fake::{CLUSTER, Server, client_identity, connect_as, pair};
 use bytes::Bytes;
-use konsuld::peer::{
+use konsul_replication::peer::{
     CallError, ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, NotSentReason, Pool, RefusedCode, Transport,
 };
-use konsuld::raft_types::NodeInfo;
+use konsul_replication::raft_types::NodeInfo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
@@ -52,7 +52,7 @@ async fn a_node_of_another_ca_is_refused() {
     // Now the client trusts the server, but the server does not trust the client.
     let mut config = stranger.config("beta");
     config.ca_file = _ca.path("ca.pem");
-    let pool = connect_as(Transport::Tls(konsuld::tls::PeerTls::open(config).unwrap()), client_identity());
+    let pool = connect_as(Transport::Tls(konsul_replication::tls::PeerTls::open(config).unwrap()), client_identity());
     let error = refusal(&pool, &server.info, 1).await;
     assert!(matches!(*error, ConnectError::Tls { .. } | ConnectError::Handshake { .. }), "{error:?}");
     assert_eq!(server.handler.handshakes.load(std::sync::atomic::Ordering::SeqCst), 0, "it never came to a handshake");
@@ -132,7 +132,7 @@ pub(crate) async fn connect_raw(
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap()).unwrap();
-    let provider = konsuld::tls::crypto_provider();
+    let provider = konsul_replication::tls::crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap();
     let builder = builder.with_root_certificates(roots);
     let config = match name {
@@ -205,8 +205,8 @@ async fn tls_1_2_is_refused_where_1_3_is_the_minimum() {
 async fn tls_1_2_is_accepted_where_it_is_permitted() {
     let ca = TestCa::new();
     let mut config = ca.config("alpha");
-    config.min_version = konsuld::tls::TlsVersion::V1_2;
-    let server = Server::start(Transport::Tls(konsuld::tls::PeerTls::open(config).unwrap())).await;
+    config.min_version = konsul_replication::tls::TlsVersion::V1_2;
+    let server = Server::start(Transport::Tls(konsul_replication::tls::PeerTls::open(config).unwrap())).await;
     let old = connect_raw(&ca, &server, Some("beta"), &[&rustls::version::TLS12]).await.unwrap();
     drop(old);
     let pool = connect_as(Transport::Tls(ca.tls("gamma")), identity(Some(CLUSTER), 3, "gamma"));

@@ -2,8 +2,8 @@
 
 use crate::peer::cluster_ca::{material, new_ca};
 use crate::peer::fake::Server;
-use konsuld::peer::Transport;
-use konsuld::tls::{PeerTls, TlsVersion};
+use konsul_replication::peer::Transport;
+use konsul_replication::tls::{PeerTls, TlsVersion};
 use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

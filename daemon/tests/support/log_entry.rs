@@ -2,10 +2,10 @@
 
 use super::Node;
 use bytes::Bytes;
+use konsul_replication::raft_types::{EncodedCommand, Entry, EntryPayload, IOFlushed, LogId};
+use konsul_replication::storage::{Storage, StorageConfig};
+use konsul_replication::watch::Watches;
 use konsuld::metrics::Metrics;
-use konsuld::raft_types::{EncodedCommand, Entry, EntryPayload, IOFlushed, LogId};
-use konsuld::storage::{Storage, StorageConfig};
-use konsuld::watch::Watches;
 use openraft::storage::RaftLogStorage;
 
 impl Node {

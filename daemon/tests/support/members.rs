@@ -5,10 +5,10 @@ use super::{Cluster, Node};
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
 use konsul_api::cluster::{ClusterStatus, Member};
+use konsul_replication::peer::{CallError, LocalIdentity, Pool, Transport};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::tls::PeerTls;
 use konsuld::metrics::PeerMetrics;
-use konsuld::peer::{CallError, LocalIdentity, Pool, Transport};
-use konsuld::raft_types::NodeInfo;
-use konsuld::tls::PeerTls;
 use std::net::SocketAddr;
 use tokio::runtime::Handle;
 

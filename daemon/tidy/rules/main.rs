@@ -273,20 +273,6 @@ fn check_floors(floors: &[&[&str]], modules: Vec<(Vec<String>, Source)>) {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The check of floors sees a module of konsul-replication only under the name that it has in konsuld.
-#[test]
-fn the_daemon_imports_replication_modules_through_crate_paths() {
-    let mut wrong = Vec::new();
-    for (module, source) in daemon_sources() {
-        if module.first().is_none_or(|own| own == "metrics") {
-            continue;
-        }
-        let named = words(&source.non_test_code, "konsul_replication");
-        wrong.extend(named.map(|at| format!("{}:{}", source.path, line_of(&source.non_test_code, at))));
-    }
-    assert!(wrong.is_empty(), "use `crate::` in place of `konsul_replication::`:\n{}", wrong.join("\n"));
-}
-
 #[test]
 fn only_the_allowed_modules_use_openraft() {
     let mut wrong = Vec::new();

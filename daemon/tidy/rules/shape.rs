@@ -215,10 +215,13 @@ pub(super) struct Import {
     name: String,
 }
 
-/// Returns every path that begins with `crate::` or `super::`, with the line on which it begins.
+/// The modules of konsuld and konsul-replication share one plan of layers, so their paths count alike.
+const ROOTS: [&str; 2] = ["crate", "konsul_replication"];
+
+/// Returns every path that begins with one of the [`ROOTS`] or `super::`, with the line on which it begins.
 pub(super) fn paths(code: &str, module: &[String]) -> Vec<(Import, usize)> {
     let mut found = Vec::new();
-    for start in words(code, "crate").chain(words(code, "super")) {
+    for start in ROOTS.iter().flat_map(|root| words(code, root)).chain(words(code, "super")) {
         let before = code[..start].trim_end();
         // A `super` after `super::` was already found with the first one. `$crate` and `pub(super)` do not name a module.
         if before.ends_with("super::") || before.ends_with('$') {
@@ -257,11 +260,11 @@ fn imports(code: &str, module: &[String]) -> Vec<Import> {
     found
 }
 
-/// Expands a path that begins with `crate::` or `super::`. Returns `false` for any other path.
+/// Expands a path that begins with one of the [`ROOTS`] or `super::`. Returns `false` for any other path.
 fn expand_from(path: &str, module: &[String], found: &mut Vec<Import>) -> bool {
     let mut base = module.to_vec();
     let mut rest = path;
-    if let Some(behind) = path.strip_prefix("crate::") {
+    if let Some(behind) = ROOTS.iter().find_map(|root| path.strip_prefix(root)?.strip_prefix("::")) {
         base.clear();
         rest = behind;
     }

@@ -1,10 +1,10 @@
 //! An archive restores to the state that it was made of. An archive with a flipped bit or a missing end is always reported as damaged.
 
 use super::*;
-use crate::raft_types::{CommittedLeaderId, LogId, NodeInfo, StoredMembership};
-use crate::storage::codec;
 use konsul_api::archive::ArchivedMember;
 use konsul_api::number::to_u64;
+use konsul_replication::raft_types::{CommittedLeaderId, LogId, NodeInfo, StoredMembership};
+use konsul_replication::storage::codec;
 use konsul_state::{Command, FormCluster, Index, KvWrite, Writer};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -30,7 +30,9 @@ fn state(dir: &Path, keys: u64) -> ScratchState {
     }
     let last = LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 1 + keys);
     let node = NodeInfo { name: "n1".to_owned(), peer_address: "h:8300".to_owned(), http_url: String::new() };
-    let members = crate::raft_types::Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)])).unwrap();
+    let members =
+        konsul_replication::raft_types::Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)]))
+            .unwrap();
     let (mut id, mut membership) = (Writer::new(), Writer::new());
     codec::put_log_id(&mut id, &last);
     codec::put_stored_membership(&mut membership, &StoredMembership::new(Some(last), members));

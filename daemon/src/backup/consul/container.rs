@@ -6,10 +6,10 @@ use crate::backup::consul::state_file::{StateFileError, StateReader, StateWriter
 use crate::backup::restore::ReceiverDropped;
 use crate::backup::{ArchiveOrigin, OwnedKvEntry};
 use crate::deflate::ParallelGzipWriter;
-use crate::durable::create_unnamed_file;
 use flate2::{CrcReader, read::GzDecoder};
 use konsul_api::number::to_u64;
 use konsul_api::text::hex;
+use konsul_replication::durable::create_unnamed_file;
 use konsul_state::Entry;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};

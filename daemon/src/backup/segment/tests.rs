@@ -1,5 +1,5 @@
 use super::*;
-use crate::raft_types::{CommittedLeaderId, EncodedCommand, LogId};
+use konsul_replication::raft_types::{CommittedLeaderId, EncodedCommand, LogId};
 use konsul_state::{Command, CommandTimes, KvWrite, prepend_times};
 
 const FIRST: Lineage = Lineage { cluster_id: [7; 16], epoch: 2, previous_segment_id: [0; 32] };

@@ -2,7 +2,7 @@
 //! a check has to fail when its name is gone.
 
 use crate::checks::target::Address;
-use crate::tls::CheckTls;
+use konsul_replication::tls::CheckTls;
 use nix::net::if_::if_nametoindex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, ToSocketAddrs};

@@ -8,7 +8,6 @@ use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::{HttpProbe, TlsVerification};
 use crate::checks::target::Url;
 use crate::fetch;
-use crate::telemetry::chain;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -21,6 +20,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 use konsul_api::catalog::mask_password;
+use konsul_replication::telemetry::chain;
 use konsul_state::CheckStatus;
 use std::io;
 use std::time::Duration;

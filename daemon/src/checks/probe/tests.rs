@@ -218,7 +218,7 @@ async fn http_is_judged_by_its_status_code_after_redirects() {
 async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
     let key = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let private = rustls::pki_types::PrivateKeyDer::try_from(key.signing_key.serialize_der()).unwrap();
-    let provider = crate::tls::crypto_provider();
+    let provider = konsul_replication::tls::crypto_provider();
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let config = config.with_no_client_auth().with_single_cert(vec![key.cert.der().clone()], private).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
@@ -239,7 +239,7 @@ async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
 
 #[tokio::test]
 async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
-    let provider = crate::tls::crypto_provider();
+    let provider = konsul_replication::tls::crypto_provider();
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let client = rcgen::generate_simple_self_signed(["checks".to_owned()]).unwrap();
     let mut clients = rustls::RootCertStore::empty();
@@ -266,8 +266,10 @@ async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
     let check = || job(Probe::Http(Box::new(http(format!("https://{address}/ok")))));
     let anonymous = CheckTls { client: None, ca_file: Some(ca_file) };
     assert_eq!(probe_result_with(check(), &anonymous).await.0, CheckStatus::Critical);
-    let files =
-        CheckTls { client: Some(crate::tls::CertAndKeyFiles { cert_file, key_file: key_file.clone() }), ..anonymous };
+    let files = CheckTls {
+        client: Some(konsul_replication::tls::CertAndKeyFiles { cert_file, key_file: key_file.clone() }),
+        ..anonymous
+    };
     let (status, output) = probe_result_with(check(), &files).await;
     assert!(status == CheckStatus::Critical && output.contains("checks.key"), "the missing file is named: {output}");
     std::fs::write(&key_file, client.signing_key.serialize_pem()).unwrap();
@@ -394,7 +396,7 @@ async fn a_redirected_request_takes_its_host_header_and_credentials_from_the_new
 
 /// Starts a TLS server that presents this certificate and signs with this key, which need not belong together.
 async fn serve_tls(certificate: CertificateDer<'static>, key: &rcgen::KeyPair) -> String {
-    let provider = crate::tls::crypto_provider();
+    let provider = konsul_replication::tls::crypto_provider();
     let key = provider.key_provider.load_private_key(key.serialize_der().try_into().unwrap()).unwrap();
     let presented = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
@@ -436,8 +438,8 @@ async fn a_trusted_self_signed_certificate_is_refused_with_a_wrong_name_or_key_o
     .enumerate()
     {
         let stream = tokio::net::TcpStream::connect(serve_tls(presented.clone(), key).await).await.unwrap();
-        let trust = crate::tls::ServerTrust::GivenCas(vec![valid.clone(), expired.clone()]);
-        let connected = crate::tls::connect_to_server(name, stream, trust, b"").await;
+        let trust = konsul_replication::tls::ServerTrust::GivenCas(vec![valid.clone(), expired.clone()]);
+        let connected = konsul_replication::tls::connect_to_server(name, stream, trust, b"").await;
         assert_eq!(connected.is_ok(), is_accepted, "case {at}: {:?}", connected.err());
     }
 }

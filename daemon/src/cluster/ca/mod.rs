@@ -11,8 +11,8 @@ pub use csr::{CsrError, VerifiedCsrKey, requested_host_name};
 pub use record::{CA_RECORD_KEY, CROSS_CERTS_KEY, CaGeneration, CaRecord, CrossCert, RotationError, RotationStage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
-use crate::tls::{self, CertInfo, MemberId, NODE_URI_PREFIX, Validity, is_node_name};
 use konsul_api::time::millis;
+use konsul_replication::tls::{self, CertInfo, MemberId, NODE_URI_PREFIX, Validity, is_node_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,

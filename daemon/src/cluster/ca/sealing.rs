@@ -3,10 +3,10 @@
 //! The file is text, so that an operator or a credential store can provide it. Its lines are
 //! `konsul-sealing-key-v1 <64 hex digits>`, with the newest key last. Lines that begin with `#` are comments.
 
-use crate::durable::{self, DurableError};
-use crate::text_file;
-use crate::tls::warn_if_exposed;
 use konsul_api::text::hex;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::text_file;
+use konsul_replication::tls::warn_if_exposed;
 use konsul_state::{Digest, fields};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};

@@ -1,7 +1,7 @@
 //! The state of one discovery method: its results, when to query it again, and which changes to log. Does no I/O: time and random
 //! numbers are passed in as values.
 
-use crate::clock::Timestamp;
+use konsul_replication::clock::Timestamp;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

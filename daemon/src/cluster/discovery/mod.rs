@@ -13,12 +13,12 @@ mod static_list;
 
 pub use dns_srv::DnsConfig;
 
-use crate::clock::Clock;
 use crate::metrics::DiscoveryMetrics;
-use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
+use konsul_replication::clock::Clock;
+use konsul_replication::telemetry::chain;
 use method_state::{DiscoveryResult, Failure, MethodState};
 use rand::RngExt;
 use std::collections::BTreeSet;

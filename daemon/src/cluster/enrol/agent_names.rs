@@ -1,10 +1,10 @@
 //! Decides whether an agent may have the name that it requests.
 
-use crate::clock::{Clock, Timestamp};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::cluster::liveness::AgentLiveness;
-use crate::raft::Consensus;
 use konsul_api::sync::lock;
+use konsul_replication::clock::{Clock, Timestamp};
+use konsul_replication::raft::Consensus;
 use konsul_state::{CheckStatus, SERF_HEALTH, StateError, View};
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -8,9 +8,9 @@ use super::message::{EnrolResponse, RefusalCode, TokenProofEnvelope};
 use crate::audit::Requester;
 use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinHandle};
 use crate::cluster::token::{Purpose, Token};
-use crate::peer::{self, EnrolParties, Joiner};
-use crate::tls::{JoinTrust, JoinerCertificate, TlsCredentials};
 use bytes::Bytes;
+use konsul_replication::peer::{self, EnrolParties, Joiner};
+use konsul_replication::tls::{JoinTrust, JoinerCertificate, TlsCredentials};
 use std::time::Duration;
 
 /// The node tries to join for 30 s.

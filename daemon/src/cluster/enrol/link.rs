@@ -4,9 +4,9 @@ use super::message::{EnrolRequest, LinkOrigin};
 use crate::audit::{event, format_origin};
 use crate::cluster::link_row::{self, LinkChangeError, RENAME_ADVICE};
 use crate::cluster::token::BadToken;
-use crate::raft::Consensus;
-use crate::tls::is_node_name;
 use konsul_api::link::DEFAULT_LINK_POLICY;
+use konsul_replication::raft::Consensus;
+use konsul_replication::tls::is_node_name;
 use konsul_state::{AuditEvent, IncomingLink, JoinRole, Link};
 use std::net::SocketAddr;
 

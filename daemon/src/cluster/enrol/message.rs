@@ -12,7 +12,7 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{PROOF_BYTES, ProofBinding, SignerRole, verify_proof};
-use crate::raft::SupportedVersions;
+use konsul_replication::raft::SupportedVersions;
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
     variants,

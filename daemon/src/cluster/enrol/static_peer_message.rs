@@ -1,7 +1,7 @@
 //! The request of a static peer that wants to become a member without a token, and the response.
 
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::raft::SupportedVersions;
+use konsul_replication::raft::SupportedVersions;
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
 const WIRE_VERSION: u8 = 1;

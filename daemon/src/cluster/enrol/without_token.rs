@@ -10,10 +10,10 @@ use super::static_peer_message::{JoinRequest, JoinResponse};
 use crate::audit::JoinRefusalReason;
 use crate::cluster::ca::CA_RECORD_KEY;
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::peer::{Encryption, PeerIdentity};
-use crate::raft::{AdmitError, Consensus};
-use crate::raft_types::NodeInfo;
-use crate::telemetry::chain;
+use konsul_replication::peer::{Encryption, PeerIdentity};
+use konsul_replication::raft::{AdmitError, Consensus};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::telemetry::chain;
 use konsul_state::JoinRole;
 
 /// Returns whether the cluster has its own CA, which static peers create for their first join token. A state that cannot be read admits no

@@ -1,6 +1,6 @@
 //! The access control with which a cluster begins, and the record that an operator wants it open.
 
-use crate::raft::{Consensus, ProposeError};
+use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_state::{
     AclMode, AclToken, AclWrite, EnableAcl, StateError, VERSION_OF_SAFE_DEFAULTS, View, WriteClusterRecord,
 };

@@ -4,9 +4,9 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::discovery::{ContactPoint, Discovery};
 use crate::cluster::init_or_join_requests::InitOrJoinError;
 use crate::cluster::new_node::{NewMembership, NewNodeConfig};
-use crate::peer;
-use crate::telemetry::chain;
 use futures_util::future::join_all;
+use konsul_replication::peer;
+use konsul_replication::telemetry::chain;
 use std::time::Duration;
 
 /// Time limit for a contact point. One that does not answer is considered absent.

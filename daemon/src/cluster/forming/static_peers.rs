@@ -5,16 +5,16 @@
 //! not to form one. A minority that has lost its data therefore never forms a second cluster. A majority that has lost its data does
 //! so only if it reaches no member.
 
-use crate::clock::{Clock, Timestamp};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::enrol::{JoinRequest, JoinResponse};
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
-use crate::peer::Pool;
-use crate::raft::SupportedVersions;
-use crate::storage::Identity;
 use bytes::Bytes;
 use konsul_api::number::majority;
 use konsul_api::sync::lock;
+use konsul_replication::clock::{Clock, Timestamp};
+use konsul_replication::peer::Pool;
+use konsul_replication::raft::SupportedVersions;
+use konsul_replication::storage::Identity;
 use std::sync::Mutex;
 use std::time::Duration;
 

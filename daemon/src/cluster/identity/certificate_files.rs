@@ -5,10 +5,10 @@ use super::validity::{
     chain_expiry_warning, expiry_warning, file_expiry, first_file_expiry, validity_of_chain, why_not_valid_now,
 };
 use crate::metrics::{CertificateMetric, Metrics};
-use crate::tls::{
+use konsul_api::sync::lock;
+use konsul_replication::tls::{
     CertInfo, PeerTls, StagedTls, TlsConfig, TlsCredentials, TlsError, Validity, format_date, verify_chain,
 };
-use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 

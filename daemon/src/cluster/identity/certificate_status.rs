@@ -4,9 +4,9 @@ use super::certificate_files::CertificateFiles;
 use super::cluster_ca::ClusterCa;
 use super::join_setup::JoinPrerequisites;
 use super::validity::{expiry_warning, is_overdue, issued_expiry, validity_of_chain, why_not_valid_now};
-use crate::clock::Clock;
-use crate::peer::{Encryption, Pool};
-use crate::tls::{CertInfo, PeerTls, Validity, exposed_secret};
+use konsul_replication::clock::Clock;
+use konsul_replication::peer::{Encryption, Pool};
+use konsul_replication::tls::{CertInfo, PeerTls, Validity, exposed_secret};
 use std::time::Duration;
 
 /// The name under which a host records the fault of its certificate.

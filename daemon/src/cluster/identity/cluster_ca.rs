@@ -7,17 +7,19 @@
 use super::files::{IdentityError, IdentityFiles};
 use super::message::{CaRequest, CaResponse, RotationBlocker, SignedChain, TrustState};
 use super::new_ca::{CreateCaError, NewCa, generate};
-use crate::clock::Clock;
 use crate::cluster::ca::{
     CA_RECORD_KEY, CROSS_CERTS_KEY, Ca, CaError, CaGeneration, CaRecord, IssueTimeAndLifetime, RotationError,
     RotationStage, SealingError, SealingKey, SealingKeyId, SealingKeys, Subject,
 };
-use crate::raft::{Consensus, MemberCallError, MemberRequestHandler, Peer, ProposeError, RequestingMember};
-use crate::raft_types::NodeInfo;
-use crate::telemetry::chain;
-use crate::tls::{CertInfo, MemberId, PeerTls, TlsCredentials, TlsError, Validity, fingerprint};
 use bytes::Bytes;
 use konsul_api::sync::lock;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{
+    Consensus, MemberCallError, MemberRequestHandler, Peer, ProposeError, RequestingMember,
+};
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::{CertInfo, MemberId, PeerTls, TlsCredentials, TlsError, Validity, fingerprint};
 use konsul_state::{DecodeError, StateError, WriteClusterRecord};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

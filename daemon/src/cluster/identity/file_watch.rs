@@ -5,8 +5,8 @@
 //! two seconds costs almost nothing and misses no change.
 
 use crate::metrics::{Metrics, ReloadMetrics, ReloadedPart};
-use crate::telemetry::chain;
-use crate::tls::TlsError;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::TlsError;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

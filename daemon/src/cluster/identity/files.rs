@@ -4,10 +4,10 @@
 //! file contains the new key followed by the old one, and loading picks the key that matches the certificate.
 
 use crate::cluster::ca::{CaError, CaRecord, RotationStage, new_key};
-use crate::durable::{self, DurableError};
-use crate::tls::{CertInfo, NotX509, TlsCredentials, warn_if_exposed};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::tls::{CertInfo, NotX509, TlsCredentials, warn_if_exposed};
 use konsul_state::DecodeError;
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::pki_types::pem::{self, PemObject};
@@ -226,7 +226,7 @@ pub fn encode_pem(label: &str, der: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::cluster::ca::{Ca, IssueTimeAndLifetime, SealingKey, Subject, new_csr};
-    use crate::tls::MemberId;
+    use konsul_replication::tls::MemberId;
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 

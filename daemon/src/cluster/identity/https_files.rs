@@ -2,10 +2,10 @@
 
 use super::file_watch::{CREDENTIAL_RENEWAL_ADVICE, FileStamp, FileWatch, POLL_INTERVAL, is_systemd_credential};
 use super::validity::{chain_expiry_warning, first_file_expiry};
-use crate::clock::Clock;
 use crate::metrics::{CertificateMetric, Metrics};
-use crate::raft::{LocalFault, LocalFaults};
-use crate::tls::ApiServerTls;
+use konsul_replication::clock::Clock;
+use konsul_replication::raft::{LocalFault, LocalFaults};
+use konsul_replication::tls::ApiServerTls;
 
 const HTTPS_FAULT: &str = "https-certificate";
 

@@ -8,10 +8,10 @@
 use super::cluster_ca::{ClusterCa, ClusterCaError};
 use super::files::IdentityFiles;
 use crate::cluster::local_address::{self, NoAdvertiseAddress};
-use crate::durable::{self, DurableError};
-use crate::systemd::open_port;
-use crate::tasks::TaskTracker;
-use crate::tls::{PeerTls, TlsError};
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::systemd::open_port;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::tls::{PeerTls, TlsError};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -4,7 +4,7 @@ use super::files::{IdentityError, IdentityFiles};
 use crate::cluster::ca::{
     self, Ca, CaError, CaRecord, IssueTimeAndLifetime, RotationStage, SealingError, SealingKey, SealingKeys, Subject,
 };
-use crate::tls::TlsCredentials;
+use konsul_replication::tls::TlsCredentials;
 
 /// The reason why no CA was created.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub fn create_ca(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::{CertInfo, MemberId};
+    use konsul_replication::tls::{CertInfo, MemberId};
     use std::time::Duration;
 
     #[test]

@@ -14,10 +14,10 @@ use super::secret_sealer::SecretSealer;
 use super::validity::{CA_WARNING_PERIOD_MS, issued_expiry};
 use crate::cluster::ca::{self, CaError, CaRecord, RotationStage, SealingKeyId};
 use crate::metrics::{CertificateExpiry, CertificateMetric, IdentityMetrics};
-use crate::raft::Peer;
-use crate::storage::Identity;
-use crate::telemetry::{chain, events};
-use crate::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
+use konsul_replication::raft::Peer;
+use konsul_replication::storage::Identity;
+use konsul_replication::telemetry::{chain, events};
+use konsul_replication::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
 use rand::RngExt;
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -287,7 +287,10 @@ impl CertificateRenewer {
         self.metrics.count_renewal(true);
         self.last_logged = None;
         self.jitter_factor = jitter();
-        tracing::info!(valid_until = crate::tls::format_date(validity.not_after_ms), "certificate renewed");
+        tracing::info!(
+            valid_until = konsul_replication::tls::format_date(validity.not_after_ms),
+            "certificate renewed"
+        );
     }
 
     /// Counts a failed renewal, and sets the time of the next attempt. A repeated error is not logged again.

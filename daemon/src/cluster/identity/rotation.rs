@@ -8,8 +8,8 @@
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 use super::message::{CaRequest, CaResponse, RotationBlocker, TrustState};
 use crate::cluster::ca::{CaGeneration, CaRecord, RotationStage};
-use crate::telemetry::chain;
-use crate::tls::{CertInfo, fingerprint};
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::{CertInfo, fingerprint};
 
 /// A member's certificate data, or the reason why it did not report them.
 #[derive(Debug, Clone)]

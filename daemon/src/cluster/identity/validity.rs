@@ -2,8 +2,8 @@
 
 use crate::cluster::ca::lifetime_of;
 use crate::metrics::CertificateExpiry;
-use crate::tls::{CertInfo, Validity, format_date};
 use konsul_api::ca::file_warning_period;
+use konsul_replication::tls::{CertInfo, Validity, format_date};
 use rustls::pki_types::CertificateDer;
 use std::time::Duration;
 

@@ -13,13 +13,13 @@ use crate::dns::forwarding::subscription::{ServerFreshness, put_answer, put_udp_
 use crate::dns::resolver::{Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
 use crate::dns::spawn_runtime_thread;
 use crate::link::Links;
-use crate::raft::{Consensus, ReadError, ReadPermit, local_faults};
-use crate::telemetry::chain;
 use crate::upstream::LinkGrant;
-use crate::watch::LastChangeTracker;
 use bytes::Bytes;
 use hickory_proto::op::Query;
 use konsul_api::time::millis;
+use konsul_replication::raft::{Consensus, ReadError, ReadPermit, local_faults};
+use konsul_replication::telemetry::chain;
+use konsul_replication::watch::LastChangeTracker;
 use konsul_state::Index;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};

@@ -3,9 +3,9 @@
 //! A reservation belongs to the bytes that it was reserved for ([`Reservation::attach`]) and is returned with them. A response that many
 //! clients read counts once, and a response that waits in the queue of a connection still counts.
 
-use crate::memory_limit;
 use bytes::Bytes;
 use konsul_api::sync::lock;
+use konsul_replication::memory_limit;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 

@@ -9,10 +9,10 @@ mod memory;
 pub(crate) use link_quota::LinkQuota;
 pub(crate) use memory::{MemoryFull, Reservation};
 
-use crate::clock::rate::{RateConfig, RateLimit};
 use crate::upstream::difference::Budget;
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
+use konsul_replication::clock::rate::{RateConfig, RateLimit};
 use memory::MemoryBudget;
 use std::net::IpAddr;
 use std::sync::Arc;

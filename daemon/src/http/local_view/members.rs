@@ -5,10 +5,10 @@ use crate::http::config::HostContext;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::leader::CONSUL_VERSION;
-use crate::raft::{Consistency, Role, node_uuid};
-use crate::raft_types::NodeInfo;
 use konsul_api::agent::{AgentConfig, AgentMember, AgentSelf};
 use konsul_api::node_name::find_by_name;
+use konsul_replication::raft::{Consistency, Role, node_uuid};
+use konsul_replication::raft_types::NodeInfo;
 use konsul_state::{AgentHost, CheckStatus, Node, RegistrationOrigin, SERF_HEALTH, View};
 use std::collections::BTreeMap;
 

@@ -9,9 +9,9 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::own_node;
 use crate::http::routes::cluster::membership;
-use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::node_name::find_by_name;
+use konsul_replication::raft::{MembershipOp, MembershipRequest};
 use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, RowLimit, StateError, View};
 use permissions::PermissionChecker;
 

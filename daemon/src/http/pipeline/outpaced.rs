@@ -8,7 +8,7 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, value};
 use crate::http::route::{Method, RequiredPermission, Route};
-use crate::raft::{self, ReadError};
+use konsul_replication::raft::{self, ReadError};
 use std::pin::Pin;
 
 /// Returns whether the request is a read that needs the current state, and may be repeated at another server.

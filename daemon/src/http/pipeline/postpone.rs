@@ -3,7 +3,6 @@
 
 use crate::acl::Caller;
 use crate::checks::ChecksError;
-use crate::clock::Timestamp;
 use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange};
 use crate::http::change::RequestedChange;
 use crate::http::context::{AgentNode, ApiRequest, MemberContext};
@@ -17,15 +16,16 @@ use crate::http::proxy::pending::{EnqueueError, PendingChange, PendingChanges};
 use crate::http::proxy::relay::has_leader;
 use crate::http::refusal_log;
 use crate::http::routes::agent::change;
-use crate::raft::Consistency;
-use crate::requester::Requester;
-use crate::telemetry::chain;
 use crate::upstream::{self, Connectivity};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::{Method, Uri};
 use konsul_api::headers::TOKEN;
+use konsul_replication::clock::Timestamp;
+use konsul_replication::raft::Consistency;
+use konsul_replication::requester::Requester;
+use konsul_replication::telemetry::chain;
 use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;

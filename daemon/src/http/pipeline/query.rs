@@ -12,10 +12,10 @@ use crate::http::read::large::CollectedList;
 use crate::http::read::reader::{CacheLookup, FinishedRead};
 use crate::http::read::{Query, QueryResponse, QueryWithCaller};
 use crate::http::validity::CacheValidity;
-use crate::raft::{Consistency, ReadPermit};
 use crate::upstream::difference::{Offer, RequestKey};
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use konsul_replication::raft::{Consistency, ReadPermit};
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -1,10 +1,10 @@
 //! Headers of responses. Names and values are created once, not per request.
 
 use crate::http::protocol::body::Body;
-use crate::raft::{Consistency, LeaderContact};
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, PRAGMA};
 use hyper::{Response, StatusCode};
 use konsul_api::time::millis;
+use konsul_replication::raft::{Consistency, LeaderContact};
 use konsul_state::Index;
 
 /// On the wire, the first letter of each word is in upper case, which is exactly Consul's spelling.

@@ -4,10 +4,10 @@
 //! with a header, which agents and links pass on like any other. A client that sets the header itself only gives up being waited for.
 
 use super::headers::name;
-use crate::raft::ClientPace;
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderValue};
 use konsul_api::sync::lock;
+use konsul_replication::raft::ClientPace;
 use std::sync::Mutex;
 use tokio::time::Instant;
 

@@ -5,8 +5,8 @@
 pub(crate) use crate::go_format::{duration::parse_nanos, quoted};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
-use crate::raft::{Consistency, LeaderContact};
 use hyper::header::{CACHE_CONTROL, HeaderMap};
+use konsul_replication::raft::{Consistency, LeaderContact};
 use std::borrow::Cow;
 use std::time::Duration;
 

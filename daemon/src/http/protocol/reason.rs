@@ -4,9 +4,9 @@ use super::headers::name;
 use crate::acl::Denied;
 use crate::cluster::identity::ClusterCaError;
 use crate::issuer::IssuerError;
-use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use hyper::header::{HeaderMap, HeaderValue};
 use konsul_api::error_reason::ErrorReason;
+use konsul_replication::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use konsul_state::{NotApplied, TxnFailureCause, TxnOutcome};
 use std::error::Error;
 

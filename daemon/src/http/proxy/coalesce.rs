@@ -9,8 +9,8 @@
 //! while nothing changes.
 
 use crate::http::proxy::forwarded_read::ReadDigest;
-use crate::tasks::TaskTracker;
 use konsul_api::sync::lock;
+use konsul_replication::tasks::TaskTracker;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{oneshot, watch};

@@ -4,12 +4,12 @@
 //! A later change of a client replaces the earlier one of the same service or check. So the list describes what the clients want, and does
 //! not grow while programs repeat their requests.
 
-use crate::durable::{self, DurableError};
 use crate::http::change::RequestedChange;
 use crate::http::protocol::error::ApiError;
-use crate::telemetry::chain;
 use hyper::Uri;
 use konsul_api::sync::lock;
+use konsul_replication::durable::{self, DurableError};
+use konsul_replication::telemetry::chain;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};

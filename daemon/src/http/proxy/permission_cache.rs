@@ -1,11 +1,11 @@
 //! The permissions of clients that servers have returned to an agent.
 
 use crate::acl::{Caller, Refusals};
-use crate::clock::Clock;
 use crate::upstream::{self, LastResponses, Upstream};
 use hyper::Method;
 use konsul_api::acl::AgentEnforcedPermissions;
 use konsul_api::sync::lock;
+use konsul_replication::clock::Clock;
 use konsul_state::Index;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

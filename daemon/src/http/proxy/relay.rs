@@ -11,7 +11,6 @@ use crate::http::proxy::rebuild::Rebuilder;
 use crate::http::proxy::received_body::{ReceivedBody, ask_for_gzip};
 use crate::http::proxy::response_cache::{FromOtherDatacenter, RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::CacheValidity;
-use crate::tasks::TaskTracker;
 use crate::upstream::difference::{self, is_difference};
 use crate::upstream::{self, LinkGrant, Upstream, UpstreamError, clone_if_buffered};
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use hyper::header::{
 };
 use hyper::http::response::Parts;
 use hyper::{Method, Request, Response, StatusCode};
+use konsul_replication::tasks::TaskTracker;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -77,11 +77,11 @@ impl QueryCache {
 mod tests {
     use super::*;
     use crate::acl::{AclGuard, AclResolver, Caller, Principal};
-    use crate::clock::Clock;
     use crate::http::limits::LiveLimits;
     use crate::http::protocol::error::ApiError;
     use crate::http::read::query::{Query, ReadResult};
-    use crate::watch::Topic;
+    use konsul_replication::clock::Clock;
+    use konsul_replication::watch::Topic;
     use konsul_state::View;
     use std::sync::Arc;
 

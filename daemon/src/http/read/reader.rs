@@ -7,7 +7,7 @@ use crate::http::protocol::gzip::SharedCompressedBody;
 use crate::http::read::large::{LargeResponseSender, ListDocument, QueryThrottle, SharedListView};
 use crate::http::read::query::{LargeRead, QueryResponse, QueryWithCaller};
 use crate::http::read::query_cache::{CacheVersion, QueryCache};
-use crate::raft::{Consensus, ReadPermit};
+use konsul_replication::raft::{Consensus, ReadPermit};
 use konsul_state::{Index, ListIndexScan, View};
 use std::sync::Arc;
 

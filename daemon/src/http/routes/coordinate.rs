@@ -13,8 +13,8 @@ use crate::http::route::{
     DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
     ready_future,
 };
-use crate::watch::Topic;
 use hyper::Response;
+use konsul_replication::watch::Topic;
 use konsul_state::{Index, Level, Resource, View};
 use serde_json::json;
 use std::sync::Arc;

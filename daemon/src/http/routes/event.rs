@@ -13,7 +13,7 @@ use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{
     DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
-use crate::watch::Topic;
+use konsul_replication::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, WatchKind};
 use regex::Regex;
 use std::borrow::Cow;

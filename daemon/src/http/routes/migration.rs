@@ -19,11 +19,11 @@ use crate::http::route::{
 use crate::http::routes::snapshot::consul::spool_upload;
 use crate::http::routes::snapshot::restore_steps::{restore_signals, run_audited};
 use crate::http::routes::{acl, agent, prepared_query, session};
-use crate::raft::Consistency;
 use konsul_api::acl::rollback_token_description;
 use konsul_api::kv::KvEntry;
 use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, HostDefinitions};
 use konsul_api::number::to_u64;
+use konsul_replication::raft::Consistency;
 use konsul_state::{Check, Index, RegistrationOrigin, Service, WriteClusterRecord};
 use serde_json::{Map, Value, json};
 use std::fs::File;

@@ -10,10 +10,10 @@ use crate::http::route::{
 };
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
-use crate::watch::Topic;
 use konsul_api::availability::InstanceState;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview};
 use konsul_api::text_formats::check::last_heard;
+use konsul_replication::watch::Topic;
 use konsul_state::{
     CheckStatus, Index, Level, NodeSummary, RegistrationOrigin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
 };

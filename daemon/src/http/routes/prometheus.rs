@@ -14,7 +14,7 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, Res
 use crate::http::routes::catalog::query::{newest_index, service_index, service_topics};
 use crate::http::routes::catalog::selection::{CatalogSelector, NODE_META, TAG};
 use crate::http::routes::health::PASSING;
-use crate::watch::Topic;
+use konsul_replication::watch::Topic;
 use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

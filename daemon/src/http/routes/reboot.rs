@@ -6,9 +6,9 @@ use crate::http::agent_api::AgentApiContext;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
-use crate::raft::Consistency;
 use crate::restart::reboot::{self, AssessmentRequest, BootRequest};
 use konsul_api::reboot::{DrainResponse, RebootCancellation, TIME_LIMIT_MS_MAX};
+use konsul_replication::raft::Consistency;
 use konsul_state::NAME_BYTES_MAX;
 
 pub(crate) const ROUTES: &[Route] = &[

@@ -5,7 +5,6 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::describe_cluster;
-use crate::raft::MemberFault;
 use crate::restart::reboot::{self, AssessmentRequest};
 use crate::restart::reboot_impact::service_impacts;
 use konsul_api::availability::Quorum;
@@ -13,6 +12,7 @@ use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::{ClusterStatus, MemberState};
 use konsul_api::problems::PEER_PORT_FAULT;
 use konsul_api::restart_impact::{QuorumImpact, RestartImpact};
+use konsul_replication::raft::MemberFault;
 use konsul_state::{Level, Resource, StateError, View};
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(

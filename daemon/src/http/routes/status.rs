@@ -3,8 +3,8 @@
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::route::{DC, Handler, PRETTY, Route, RouteBuilder, ready_future};
-use crate::raft;
 use hyper::Response;
+use konsul_replication::raft;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/status/leader", "Read the peer address of the leader")

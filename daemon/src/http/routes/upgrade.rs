@@ -8,11 +8,11 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::http::routes::settings;
-use crate::raft::{self, MemberBinary, UpgradeError};
 use crate::restart::restart_lock::{self, RestartLockError};
 use konsul_api::cluster::RestartPermit;
 use konsul_api::time::rfc3339;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
+use konsul_replication::raft::{self, MemberBinary, UpgradeError};
 use konsul_state::{VERSION_OF_SAFE_DEFAULTS, version_features};
 use std::collections::BTreeMap;
 

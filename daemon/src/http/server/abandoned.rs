@@ -8,7 +8,7 @@
 
 use super::shared_stream::SharedStream;
 use crate::http::protocol::request_body::GiveUpCheck;
-use crate::requester::Requester;
+use konsul_replication::requester::Requester;
 use nix::libc;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, SendFlags, recv, send};

@@ -1,11 +1,11 @@
 //! Limits the number of open connections, in total and per client, and closes idle ones when the limit is reached.
 //! This module does not depend on sockets or requests.
 
-use crate::clock::rate::client_ip_prefix;
 use crate::http::limits::LiveLimits;
 use crate::open_files;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
+use konsul_replication::clock::rate::client_ip_prefix;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

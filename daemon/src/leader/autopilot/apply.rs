@@ -4,8 +4,8 @@ use super::super::LeaderDeps;
 use super::plan::{Absence, RemovalReason, Step};
 use crate::audit::{Event, Outcome, event};
 use crate::cluster::replaced_servers::{Promotion, ReplacedServers};
-use crate::raft::{Change, ChangeError, Consensus, ObservedMembership, ProposeError};
-use crate::telemetry::{chain, events};
+use konsul_replication::raft::{Change, ChangeError, Consensus, ObservedMembership, ProposeError};
+use konsul_replication::telemetry::{chain, events};
 use konsul_state::StateError;
 
 #[derive(Debug, thiserror::Error)]

@@ -6,10 +6,10 @@
 use super::HealthLimits;
 use super::plan::{Inputs, Server};
 use super::report::{Report, ServerReport};
-use crate::clock::Timestamp;
 use crate::cluster::replaced_servers::ReplacedServers;
-use crate::raft::{ObservedMember, ObservedMembership};
 use konsul_api::time::millis;
+use konsul_replication::clock::Timestamp;
+use konsul_replication::raft::{ObservedMember, ObservedMembership};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -141,8 +141,8 @@ fn is_healthy(member: &ObservedMember, due_index: u64, limits: &HealthLimits) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{LogPosition, Peer};
-    use crate::raft_types::NodeInfo;
+    use konsul_replication::raft::{LogPosition, Peer};
+    use konsul_replication::raft_types::NodeInfo;
 
     const LIMITS: HealthLimits = HealthLimits { last_contact_max: Duration::from_millis(700), trailing_logs_max: 250 };
 

@@ -11,10 +11,10 @@ pub(super) mod resignation;
 pub use report::{Report, ServerReport};
 
 use super::LeaderDeps;
-use crate::clock::leader::LeaderClock;
 use crate::cluster::replaced_servers::ReplacedServers;
-use crate::raft::AutopilotConfig;
 use inputs::HealthTracker;
+use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::raft::AutopilotConfig;
 use konsul_state::StateError;
 use plan::Plan;
 use std::time::Duration;
@@ -77,7 +77,12 @@ impl Autopilot {
         Ok(())
     }
 
-    fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan, replaced: &ReplacedServers) {
+    fn publish_report(
+        &self,
+        seen: &konsul_replication::raft::ObservedMembership,
+        plan: &Plan,
+        replaced: &ReplacedServers,
+    ) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.clock.now(), wall, &plan.notes);
         let servers = report.expected_servers(replaced).map(|server| (server.id, server.healthy)).collect();

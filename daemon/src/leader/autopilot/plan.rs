@@ -16,8 +16,8 @@
 //! missing, or if one is silent or stops. Otherwise it has to be stable first. Time in which the leader had no majority
 //! counts neither as silence nor as stability.
 
-use crate::raft::AutopilotConfig;
 use konsul_api::number::majority;
+use konsul_replication::raft::AutopilotConfig;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;

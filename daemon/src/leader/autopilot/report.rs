@@ -68,7 +68,7 @@ impl Report {
         encode_versioned(FORMAT_VERSION, self)
     }
 
-    /// Decodes the report that [`crate::raft::Membership::fetch_autopilot_report`] returns.
+    /// Decodes the report that [`konsul_replication::raft::Membership::fetch_autopilot_report`] returns.
     pub fn decode(bytes: &[u8]) -> Result<Report, DecodeError> {
         decode_versioned(FORMAT_VERSION, "report of the autopilot", bytes)
     }

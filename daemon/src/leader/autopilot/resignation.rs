@@ -4,10 +4,10 @@
 //! The voter only announces its shutdown. The leader's plan decides, and the leader answers when it has nothing left to change.
 
 use super::plan::{DEMOTION_DELAY, FAULT_TOLERANT_VOTERS_MIN};
-use crate::clock::{Clock, Timestamp};
-use crate::raft::Consensus;
 use bytes::Bytes;
 use konsul_api::sync::lock;
+use konsul_replication::clock::{Clock, Timestamp};
+use konsul_replication::raft::Consensus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 
 use super::units::{self, GeneratedUnits};
 use crate::config::Args;
-use crate::telemetry::{self, chain};
+use konsul_replication::telemetry::{self, chain};
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

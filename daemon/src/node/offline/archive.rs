@@ -8,13 +8,13 @@ use crate::backup::{
     self, Archive, ArchiveError, ArchiveFault, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
     SegmentChain,
 };
-use crate::clock::Clock;
 use crate::config::OfflineArchiveCommand;
-use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::archive::{ArchiveInfo, ReplayResponse, VerifyResponse};
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
+use konsul_replication::clock::Clock;
+use konsul_replication::telemetry::chain;
 use konsul_state::StateError;
 use serde_json::{Value, json};
 use std::fs::{self, File, OpenOptions};

@@ -7,14 +7,14 @@ use super::{
     print_result, rejoin, rename, restore, survey,
 };
 use crate::backup;
-use crate::clock::Clock;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::{Args, Config, LoadedConfig, OfflineDataCommand};
-use crate::raft_types::{LogId, NodeInfo};
-use crate::storage::{self, Identity, OfflineNodeSummary};
-use crate::telemetry::chain;
 use konsul_api::epoch::recovery_count;
 use konsul_api::recover::{LogPosition, RecoverResponse, StoppedNode};
+use konsul_replication::clock::Clock;
+use konsul_replication::raft_types::{LogId, NodeInfo};
+use konsul_replication::storage::{self, Identity, OfflineNodeSummary};
+use konsul_replication::telemetry::chain;
 use std::path::Path;
 use std::process::ExitCode;
 

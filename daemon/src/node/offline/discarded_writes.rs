@@ -6,14 +6,14 @@
 use super::{network_runtime, open_storage};
 use crate::cluster::quorum_loss_recovery::{LastRetainedEntry, QuorumLossRecovery, ReportedRetainedEntry};
 use crate::config::Config;
-use crate::durable;
-use crate::raft_types::{Entry, EntryPayload, LogId};
-use crate::storage::{Identity, LogStore, OfflineNodeSummary};
-use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::epoch::recovery_count;
 use konsul_api::recover::DiscardedWrites;
 use konsul_api::time::rfc3339;
+use konsul_replication::durable;
+use konsul_replication::raft_types::{Entry, EntryPayload, LogId};
+use konsul_replication::storage::{Identity, LogStore, OfflineNodeSummary};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Command, DecodeError, KvWrite, LockWrite, TxnOp, command_of_entry, times_of_entry};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;

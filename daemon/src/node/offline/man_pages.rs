@@ -2,12 +2,12 @@
 
 use super::{EXIT_FAILED, command_failure};
 use crate::config::{Args, KEYS, Key, SECTIONS};
-use crate::telemetry;
 use clap::CommandFactory as _;
 use clap_mangen::{
     Man,
     roff::{Roff, bold, italic, roman},
 };
+use konsul_replication::telemetry;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;

@@ -19,10 +19,10 @@ mod units;
 
 use crate::config::{Args, Config, OfflineCommand};
 use crate::metrics::Metrics;
-use crate::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage, StorageConfig};
-use crate::telemetry::{self, chain};
-use crate::watch::Watches;
 use konsul_api::epoch;
+use konsul_replication::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage, StorageConfig};
+use konsul_replication::telemetry::{self, chain};
+use konsul_replication::watch::Watches;
 use serde::Serialize;
 use std::error::Error;
 use std::fmt::Display;

@@ -5,7 +5,6 @@
 
 use super::owner::switch_to_dir_owner;
 use super::{CommandError, CommandResult, discarded_writes, inspect_node, network_runtime};
-use crate::clock::Clock;
 use crate::cluster::discovery::Discovery;
 use crate::cluster::init_or_join_requests::{self, InitOrJoinError};
 use crate::cluster::local_address;
@@ -13,15 +12,16 @@ use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
-use crate::durable::DurableError;
 use crate::metrics::Metrics;
 use crate::node::build;
 use crate::node::rejoin::{self, admitted_key_dir, store_token};
-use crate::peer;
-use crate::storage::{self, OfflineNodeSummary};
-use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::recover::RejoinResponse;
+use konsul_replication::clock::Clock;
+use konsul_replication::durable::DurableError;
+use konsul_replication::peer;
+use konsul_replication::storage::{self, OfflineNodeSummary};
+use konsul_replication::telemetry::chain;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::path::Path;

@@ -5,14 +5,14 @@
 
 use super::owner::switch_to_dir_owner;
 use super::{CommandError, CommandResult, inspect_node, open_storage};
-use crate::clock::Clock;
 use crate::cluster::ca::{self, CA_RECORD_KEY, Ca, CaRecord, IssueTimeAndLifetime, Subject};
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::new_node::sealing_keys;
 use crate::config::Config;
-use crate::storage::{Identity, Storage};
-use crate::telemetry::{self, chain};
-use crate::tls::{MemberId, TlsCredentials, is_node_name};
+use konsul_replication::clock::Clock;
+use konsul_replication::storage::{Identity, Storage};
+use konsul_replication::telemetry::{self, chain};
+use konsul_replication::tls::{MemberId, TlsCredentials, is_node_name};
 use serde::Serialize;
 
 /// The result of renaming a member.

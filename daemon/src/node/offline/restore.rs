@@ -11,17 +11,17 @@ use crate::audit::{event, format_origin};
 use crate::backup::{
     EphemeralKeys, Header, ReindexError, ReindexOutcome, first_index_after_jump, reindex_restored_state,
 };
-use crate::clock::Clock;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::Config;
-use crate::durable;
 use crate::node::datacenter;
-use crate::raft_types::NodeInfo;
-use crate::storage::{DraftNode, Identity, OpenError};
-use crate::telemetry::chain;
 use konsul_api::archive::OfflineRestoreResponse;
 use konsul_api::number::to_u64;
+use konsul_replication::clock::Clock;
+use konsul_replication::durable;
+use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::storage::{DraftNode, Identity, OpenError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{ANONYMOUS_ACCESSOR, AuditEvent, StateError, Store};
 use std::io;
 use std::path::Path;

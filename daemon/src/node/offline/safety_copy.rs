@@ -1,7 +1,7 @@
 //! The copy of a node's data that a recovery makes before it changes anything.
 
 use super::{CommandError, CommandResult};
-use crate::durable;
+use konsul_replication::durable;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;

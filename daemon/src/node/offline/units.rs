@@ -5,8 +5,8 @@
 
 use crate::checks::ScriptChecks;
 use crate::config::{Args, Config, is_ipv6_only};
-use crate::systemd::is_enabled;
-use crate::telemetry::{self, chain};
+use konsul_replication::systemd::is_enabled;
+use konsul_replication::telemetry::{self, chain};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::io;

@@ -1,12 +1,12 @@
 //! Converts the failed requests of an agent to the errors that a server's own catalog would return.
 
 use crate::checks::CatalogError;
-use crate::raft::NotCommitted;
 use crate::upstream::{error_reason, is_no_leader_error};
 use bytes::Bytes;
 use hyper::{Response, StatusCode};
 use konsul_api::headers::MISSING_PERMISSION;
 use konsul_api::time::millis;
+use konsul_replication::raft::NotCommitted;
 use konsul_state::NotApplied;
 use std::time::Duration;
 

@@ -7,9 +7,9 @@ use crate::support::{Cluster, Options, konsulctl, net, send_as, skip, wait_until
 use bytes::Bytes;
 use hyper::Method;
 use konsul_api::link::LinkState;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::tls::AgentTls;
 use konsuld::cluster::{agent_entry, token::Token};
-use konsuld::tasks::TaskTracker;
-use konsuld::tls::AgentTls;
 use konsuld::upstream::{Upstream, build_request};
 use serde_json::json;
 

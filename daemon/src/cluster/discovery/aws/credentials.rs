@@ -3,8 +3,8 @@
 use super::super::AwsEnvironment;
 use super::BODY_BYTES_MAX;
 use crate::fetch::{self, FetchError, Request};
-use crate::tls::ServerTrust;
 use bytes::Bytes;
+use konsul_replication::tls::ServerTrust;
 use serde::Deserialize;
 use std::time::Duration;
 

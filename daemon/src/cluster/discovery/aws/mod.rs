@@ -9,11 +9,11 @@ mod sign;
 
 use super::AwsConfig;
 use super::method_state::DiscoveryResult;
-use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
-use crate::tls::ServerTrust;
 use credentials::{CredentialsError, CredentialsProvider};
 use describe_instances::{DescribeError, Page};
+use konsul_replication::clock::Clock;
+use konsul_replication::tls::ServerTrust;
 use sign::signed_request;
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 use super::state::BootstrapState;
 use crate::cluster::origin::{BOOTSTRAP_TOKEN_CREATOR, Origin, OriginError};
 use crate::cluster::token::{self, Purpose, Token};
-use crate::raft::Consensus;
-use crate::telemetry::chain;
 use konsul_api::number::majority;
 use konsul_api::time::millis;
+use konsul_replication::raft::Consensus;
+use konsul_replication::telemetry::chain;
 use konsul_state::{CreateJoinToken, JoinRole};
 use std::time::Duration;
 

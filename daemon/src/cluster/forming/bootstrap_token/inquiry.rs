@@ -7,10 +7,10 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::enrol::{self, EnrolRequest, EnrolResponse, RefusalCode, ReportedLinkOrigin, Response};
 use crate::cluster::new_node::NewNodeConfig;
 use crate::cluster::token::Token;
-use crate::raft::SupportedVersions;
-use crate::telemetry::chain;
-use crate::tls::TlsCredentials;
 use konsul_api::upgrade::TOO_OLD_TEXT;
+use konsul_replication::raft::SupportedVersions;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::TlsCredentials;
 use konsul_state::{Decode as _, Reader, variants};
 use std::time::Duration;
 

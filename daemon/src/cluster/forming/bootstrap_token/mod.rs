@@ -14,7 +14,6 @@ pub use founder::{register, until_complete};
 pub use state::{BootstrapState, Member};
 pub use token_file::{Founding, TokenFileError};
 
-use crate::clock::Clock;
 use crate::cluster::ca::spki_sha256;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::init_or_join_requests::InitOrJoinError;
@@ -23,6 +22,7 @@ use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, Contacts, JOIN_TIMEOUT, JoinParameters, RoundResults};
 use election::{Contact, Election, NodeKey, Participant, Vote};
 use inquiry::Inquiry;
+use konsul_replication::clock::Clock;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -6,11 +6,11 @@ use super::token_file::{Founding, TokenFile, TokenFileError, TokenState};
 use crate::cluster::enrol::{EnrolRequest, EnrolResponse, ReceivedRequest, RefusalCode};
 use crate::cluster::origin::Origin;
 use crate::cluster::token::{Token, TokenId};
-use crate::durable::DurableError;
-use crate::peer::Joiner;
-use crate::raft::Consensus;
 use bytes::Bytes;
 use konsul_api::sync::lock;
+use konsul_replication::durable::DurableError;
+use konsul_replication::peer::Joiner;
+use konsul_replication::raft::Consensus;
 use konsul_state::encoded;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -157,9 +157,9 @@ mod tests {
     use crate::cluster::datacenter::ReportedDatacenter;
     use crate::cluster::enrol::{ReportedLinkOrigin, TokenProofEnvelope};
     use crate::cluster::token::{self, ProofBinding, Purpose, SignerRole};
-    use crate::raft::SupportedVersions;
-    use crate::tls::JoinerCertificate;
     use konsul_api::token::RANDOM_BYTES;
+    use konsul_replication::raft::SupportedVersions;
+    use konsul_replication::tls::JoinerCertificate;
 
     const TLS_EXPORTER: [u8; 32] = [1; 32];
 

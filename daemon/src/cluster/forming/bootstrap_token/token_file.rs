@@ -2,7 +2,7 @@
 
 use super::election::Vote;
 use crate::cluster::token::{Token, TokenId};
-use crate::durable::{self, DurableError};
+use konsul_replication::durable::{self, DurableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;

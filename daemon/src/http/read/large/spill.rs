@@ -1,7 +1,7 @@
 //! Files with the data that a slow client has not read yet, so that the client does not hold a view of the state.
 
-use crate::durable::create_unnamed_file;
 use konsul_api::number::to_u64;
+use konsul_replication::durable::create_unnamed_file;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 use super::*;
 use crate::acl::AclGuard;
 use crate::http::HttpLimits;
-use crate::storage::ScratchState;
 use konsul_api::kv::KvEntry;
+use konsul_replication::storage::ScratchState;
 use konsul_state::{Command, Index, KvBatch, KvWrite};
 use std::io::Read as _;
 

@@ -91,7 +91,7 @@ impl PieceEncoder {
 
 /// Logs why a response cannot be continued, and returns the error for its connection.
 fn log_interruption(error: StateError) -> io::Error {
-    tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
+    tracing::error!(error = %konsul_replication::telemetry::chain(&error), "a large response was interrupted");
     io::Error::other(error)
 }
 

@@ -22,10 +22,10 @@ use crate::http::read::blocking::with_jitter;
 use crate::http::route::{
     DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
-use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use konsul_api::acl::{ModeRequest, PermissionCheck, Policy, Role};
+use konsul_replication::raft::Consistency;
 use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, View};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;

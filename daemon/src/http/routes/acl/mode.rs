@@ -14,11 +14,11 @@ use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, text_value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::raft::Consistency;
 use hyper::header::HeaderValue;
 use konsul_api::acl::{Mode, ModeRequest, ModeResponse, PermissionCheck};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::Consistency;
 use konsul_state::{ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Level, Proposal, Resource, View};
 use sha2::{Digest as _, Sha256};
 

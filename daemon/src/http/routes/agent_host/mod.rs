@@ -15,10 +15,10 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
-use crate::raft::Consistency;
 use crate::upstream::FRAMED_DNS_REPLY_TYPE;
 use konsul_api::acl::PermissionDenial;
 use konsul_api::upgrade::TOO_OLD_TEXT;
+use konsul_replication::raft::Consistency;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")

@@ -13,12 +13,12 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, text_value, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::routes::catalog::own_node;
-use crate::raft::{self, Consistency, ReadError};
 use crate::upstream::difference::{Offer, ReadKind, RequestKey, SharedDigest, mark_as_difference};
 use hyper::Response;
 use hyper::header::HeaderValue;
 use konsul_api::text::hex;
 use konsul_api::time::millis;
+use konsul_replication::raft::{self, Consistency, ReadError};
 use konsul_state::{
     AclMode, CatalogWrite, Command, Level, Node, Registration, RegistrationOrigin, Resource, SERF_HEALTH,
     VERSION_SERVED_MIN, View,

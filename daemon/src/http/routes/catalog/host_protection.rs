@@ -6,7 +6,7 @@ use crate::checks::{DefinedByFile, is_agent_managed, is_check_of_file};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, CheckStatus, Deregistration, Node, RegistrationOrigin, SERF_HEALTH, TxnFailure,
     TxnOp, View,

@@ -7,7 +7,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::read::large::PIECE_BYTES;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::watch::Topic;
+use konsul_replication::watch::Topic;
 use konsul_state::{Index, StateError, View};
 use serde::Serialize;
 use std::fmt::Debug;
@@ -255,7 +255,7 @@ impl ResponseWriter {
 mod tests {
     use super::*;
     use crate::http::HttpLimits;
-    use crate::storage::ScratchState;
+    use konsul_replication::storage::ScratchState;
 
     /// A lookup that reads this many rows.
     #[derive(Debug, PartialEq, Eq, Hash)]

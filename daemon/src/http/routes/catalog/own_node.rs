@@ -3,8 +3,8 @@
 
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
-use crate::watch::Topic;
+use konsul_replication::raft::Consistency;
+use konsul_replication::watch::Topic;
 use konsul_state::WatchKind;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

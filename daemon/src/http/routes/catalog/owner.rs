@@ -8,7 +8,7 @@ use crate::checks::{ChecksError, check_to_write, is_agent_managed, service_to_wr
 use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, Service, StateError, TxnFailure, TxnFailureCause, TxnOp,
     TxnOutcome, View,
@@ -200,8 +200,8 @@ fn is_same_row(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::ScratchState;
     use CatalogVerb::{Cas, Delete, Set};
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{
         Check, CheckStatus, Command, CommandTimes, FormCluster, Index, Node, Outcome, RegistrationOrigin, Service,
         VERSION_OF_SESSIONS, prepend_times,

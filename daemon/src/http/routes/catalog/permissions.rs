@@ -5,7 +5,7 @@ use crate::acl::AclGuard;
 use crate::checks::asks_for_checks;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{Check, Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
 
 /// The services and checks on which permissions depend: those of all hosts in a [`View`], or those of one host.

@@ -8,7 +8,7 @@ use crate::acl::{AclGuard, shown_check, shown_checks};
 use crate::checks::{failing_checks, failing_since_ms};
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
-use crate::watch::Topic;
+use konsul_replication::watch::Topic;
 use konsul_state::{
     CatalogTable, Check, CheckStatus, Index, Instance, Node, Resource, Row, Service, StateError, View, WatchKind,
 };

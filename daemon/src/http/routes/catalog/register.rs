@@ -12,7 +12,7 @@ use crate::http::protocol::query::{check_datacenter, quoted};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::refusal_log;
 use crate::http::route::Param;
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Level, Registration, Resource, TxnFailure,
     TxnFailureCause, TxnOp, View,

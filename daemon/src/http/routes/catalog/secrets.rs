@@ -4,8 +4,8 @@ use super::body::CheckBody;
 use crate::checks::MASK_AS_PASSWORD;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
 use konsul_api::catalog::{has_masked_password, mask_password};
+use konsul_replication::raft::Consistency;
 use konsul_state::{Check, StateError, View};
 use serde_json::{Map, Value};
 

@@ -8,11 +8,11 @@ use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, PRETTY, Param, Route, RouteBuilder};
-use crate::telemetry::chain;
-use crate::tls::{CertInfo, fingerprint};
 use konsul_api::ca::{CaInfo, CaRotation, CaStage, CaStatus, RotationBlocker};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::{CertInfo, fingerprint};
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api(Method::Get, "/v1/cluster/ca", "Read the cluster's own certificate authority")

@@ -3,9 +3,9 @@
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
-use crate::raft::{ComparisonResult, MemberDigest};
 use konsul_api::cluster::{ComparedMember, StateComparisonResponse};
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::{ComparisonResult, MemberDigest};
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
     Method::Post,

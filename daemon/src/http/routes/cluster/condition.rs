@@ -1,9 +1,9 @@
 //! The health of each member. Every node can ask the leader for it. Without a leader, each node reports which members answer it.
 
 use crate::leader::Report;
-use crate::raft::{Consensus, MemberFault, Status};
-use crate::telemetry::chain;
 use konsul_api::cluster::MemberState;
+use konsul_replication::raft::{Consensus, MemberFault, Status};
+use konsul_replication::telemetry::chain;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -9,8 +9,8 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, RequiredPermission, Route, RouteBuilder};
-use crate::raft::Consistency;
 use konsul_api::app::{GrantRequest, GrantResponse, invalid_name_reason};
+use konsul_replication::raft::Consistency;
 use konsul_state::{AclMode, HOST_APPS_MAX, NAME_BYTES_MAX, StateError, View, WriteGrants};
 use std::collections::BTreeSet;
 

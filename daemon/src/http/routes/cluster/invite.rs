@@ -5,11 +5,11 @@ use crate::cluster::enrol::{self, JoinCallError};
 use crate::cluster::token::{self, Purpose, Token, is_contact_address};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::peer::EnrolError;
-use crate::raft::Consistency;
-use crate::telemetry::chain;
-use crate::tls::{PeerTls, is_node_name};
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
+use konsul_replication::peer::EnrolError;
+use konsul_replication::raft::Consistency;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::{PeerTls, is_node_name};
 use konsul_state::JoinTokenRefusal;
 
 pub(super) const USAGE: &str = "join request: to add a node, send its name and address, as in {\"node_id\": \"n4\", \

@@ -15,9 +15,6 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
-use crate::raft::Consistency;
-use crate::telemetry::chain;
-use crate::tls::CertInfo;
 use hyper::header::CACHE_CONTROL;
 use konsul_api::audit::AuditRow;
 use konsul_api::join_token::{
@@ -25,6 +22,9 @@ use konsul_api::join_token::{
 };
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::Consistency;
+use konsul_replication::telemetry::chain;
+use konsul_replication::tls::CertInfo;
 use konsul_state::{
     AgentHost, AuditId, CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED,
     JoinRole as StateRole, JoinTokenRefusal, RevokeJoinToken, Row,

@@ -10,8 +10,8 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder};
-use crate::raft::{Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 use konsul_api::cluster as api;
+use konsul_replication::raft::{Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 use konsul_state::RemoveAgent;
 use std::time::Duration;
 

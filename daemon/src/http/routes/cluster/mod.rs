@@ -19,8 +19,6 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::route::{Handler, Method, ReadParamSupport, RequestBody, Route, RouteBuilder, ready_future};
-use crate::raft;
-use crate::telemetry::chain;
 use condition::ClusterHealth;
 use konsul_api::ca::NodeCertificateInfo;
 use konsul_api::cluster::{
@@ -31,6 +29,8 @@ use konsul_api::number::{majority, to_u64};
 use konsul_api::text::hex;
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
+use konsul_replication::raft;
+use konsul_replication::telemetry::chain;
 use konsul_state::{CheckStatus, Index, SERF_HEALTH, StateError, View};
 use std::collections::BTreeSet;
 
@@ -306,8 +306,8 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
 mod tests {
     use super::*;
     use crate::leader::{Report, ServerReport};
-    use crate::raft_types::NodeInfo;
     use konsul_api::cluster::MemberState;
+    use konsul_replication::raft_types::NodeInfo;
     use std::collections::BTreeMap;
     use std::time::Duration;
 

@@ -12,8 +12,8 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::issuer::IssuerError;
-use crate::telemetry::chain;
 use konsul_api::identity::{KeyRotationRequest, TenantClientRequest, TenantRequest};
+use konsul_replication::telemetry::chain;
 use konsul_state::Resource;
 
 pub(crate) const ROUTES: &[Route] = &[

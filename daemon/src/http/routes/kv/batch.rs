@@ -9,9 +9,9 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, LINKED_DC, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::kv;
-use crate::raft::{Consistency, ProposeError};
 use konsul_api::batch::BatchResponse;
 use konsul_api::number::to_u64;
+use konsul_replication::raft::{Consistency, ProposeError};
 use konsul_state::{KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
 use std::borrow::Cow;
 

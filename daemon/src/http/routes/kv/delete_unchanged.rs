@@ -5,7 +5,7 @@ use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{KeepHistory, KvBatch, KvWrite, Resource, View};
 
 pub(super) const ROUTE: Route = RouteBuilder::cluster_api_write(

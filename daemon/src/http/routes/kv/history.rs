@@ -11,8 +11,8 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{QueryString, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
-use crate::watch::Topic;
 use konsul_api::history::{History, KeyChange};
+use konsul_replication::watch::Topic;
 use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, WatchKind};
 use std::sync::Arc;
 
@@ -270,8 +270,8 @@ fn authorize_forgetting(guard: &AclGuard, command: &ForgetHistory<'_>) -> Result
 mod tests {
     use super::*;
     use crate::http::HttpLimits;
-    use crate::storage::ScratchState;
     use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{Command, FormCluster, KvWrite, VERSION_OF_AGENTS};
 
     #[test]

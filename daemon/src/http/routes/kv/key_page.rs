@@ -9,9 +9,9 @@ use crate::http::protocol::error::ApiError;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::session::id;
-use crate::watch::Topic;
 use konsul_api::key_page::{KeyPage, KeySummary};
 use konsul_api::number::to_u64;
+use konsul_replication::watch::Topic;
 use konsul_state::{Index, Resource, StateError, View, WatchKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -199,7 +199,7 @@ fn text_preview(value: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::ScratchState;
+    use konsul_replication::storage::ScratchState;
     use konsul_state::{Command, KvWrite, Outcome};
 
     fn state_with(keys: &[&str]) -> (tempfile::TempDir, ScratchState) {

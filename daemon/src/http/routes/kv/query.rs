@@ -6,7 +6,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::read::large::{DocumentPart, ListDocument, PIECE_BYTES};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::watch::Topic;
+use konsul_replication::watch::Topic;
 use konsul_state::{Entry, Index, Level, ListIndexScan, ListLimit, Resource, View, WatchKind};
 
 /// The bounds for a read on the threads that serve requests. It takes less than a tenth of a millisecond.

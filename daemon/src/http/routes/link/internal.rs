@@ -12,10 +12,10 @@ use crate::http::routes::agent_host::{self, ADDRESSES_MAX, DNS_SETTINGS, TRANSPO
 use crate::http::routes::prepared_query::{LIMIT, execute};
 use crate::link::{DNS_PATH, HEARTBEAT_PATH};
 use crate::prepared_query::parse_for_failover;
-use crate::raft::{self, Consistency};
 use crate::upstream::LinkGrant;
 use konsul_api::link::LinkHeartbeat;
 use konsul_api::text::hex;
+use konsul_replication::raft::{self, Consistency};
 use konsul_state::Index;
 
 pub(crate) const ROUTES: &[Route] = &[

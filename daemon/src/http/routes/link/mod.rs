@@ -16,8 +16,8 @@ use crate::http::route::{
 };
 use crate::link::report;
 use crate::link::setup::{self, NewLink, SetupError};
-use crate::raft::Consistency;
 use konsul_api::link::{LinkPolicyRequest, LinkRequest};
+use konsul_replication::raft::Consistency;
 use konsul_state::{AuditEvent, Link};
 
 pub(crate) const ROUTES: &[Route] = &[

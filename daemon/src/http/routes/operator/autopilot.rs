@@ -16,12 +16,14 @@ use crate::http::route::{
 };
 use crate::http::routes::operator::raft::member_uuid;
 use crate::leader::{CONSUL_VERSION, Report, ServerReport};
-use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordWriteError, Status, StoredAutopilotConfig};
-use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, ServerHealth, ServerState};
 use konsul_api::time::rfc3339;
+use konsul_replication::raft::{
+    AutopilotConfig, Consensus, Consistency, RecordWriteError, Status, StoredAutopilotConfig,
+};
+use konsul_replication::raft_types::NodeInfo;
 use konsul_state::Resource;
 use std::collections::BTreeMap;
 use std::time::Duration;

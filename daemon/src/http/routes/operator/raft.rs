@@ -10,8 +10,8 @@ use crate::http::route::{
 };
 use crate::http::routes::cluster::membership;
 use crate::leader::Report;
-use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
 use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeaderResult};
+use konsul_replication::raft::{self, MembershipOp, MembershipRequest, node_uuid};
 use konsul_state::Resource;
 use std::collections::BTreeMap;
 

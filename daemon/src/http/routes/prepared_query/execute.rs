@@ -14,8 +14,8 @@ use crate::http::routes::catalog::query::service_index;
 use crate::http::routes::catalog::selection::client_location;
 use crate::prepared_query::near::{ClientLocation, Order};
 use crate::prepared_query::{caller_of_stored_token, find_and_render, parse_for_failover, selects_instance};
-use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
+use konsul_replication::watch::Topic;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
 use std::sync::Arc;
 

@@ -15,9 +15,9 @@ use crate::http::route::{
 };
 use crate::http::routes::catalog::lookup::LookupQuery;
 use crate::http::routes::catalog::own_node;
-use crate::raft::Consistency;
 use create::NewSession;
 use konsul_api::session::{Session, SessionCreated};
+use konsul_replication::raft::Consistency;
 use konsul_state::{Level, Resource, SessionWrite, VERSION_OF_SAFE_DEFAULTS, View};
 use query::SessionLookup;
 use std::sync::Arc;

@@ -4,8 +4,8 @@ use super::id;
 use crate::acl::AclGuard;
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, ResponseWriter};
 use crate::http::routes::catalog::query::{find_node, hides_node, may_be_node_id};
-use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
+use konsul_replication::watch::Topic;
 use konsul_state::{CatalogTable, Index, Resource, Row, StateError, View, WatchKind};
 
 /// A read of sessions.

@@ -7,13 +7,13 @@ use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::cluster::describe_cluster;
-use crate::raft::Consistency;
 use konsul_api::cluster::{Member, MemberState};
 use konsul_api::settings::{
     self, BACKUP_RECIPIENT, BACKUP_TO, NO_RECIPIENT, NOTIFY_FORMAT, NOTIFY_TO, PROXY_EXCEPT, PROXY_URL, SettingsChange,
     SettingsChanged, SettingsSource, TrialTask,
 };
 use konsul_net::WebProxy;
+use konsul_replication::raft::Consistency;
 use konsul_state::WriteClusterRecord;
 
 /// The settings of the cluster at one point in time.

@@ -5,9 +5,9 @@ use crate::cluster_settings::{StoredSetting, StoredSettings};
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::cluster::join_token::ensure_own_ca;
-use crate::requester::Requester;
-use crate::telemetry::chain;
 use konsul_api::settings::{HostSettings, NAMES, is_secret};
+use konsul_replication::requester::Requester;
+use konsul_replication::telemetry::chain;
 
 /// Binds a sealed value to its setting.
 fn purpose(name: &str) -> Vec<u8> {

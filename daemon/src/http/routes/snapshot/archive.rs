@@ -12,7 +12,6 @@ use crate::backup::{
     BackupJobFailure, CatalogSelection, CatalogSelectionError, CreatorInfo, EphemeralKeys, JobResult, ReportError,
     RestoreError, RestoreFailure, RestoredState, SettingsRestore, restore_check,
 };
-use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
 use crate::http::config::ClusterHandles;
@@ -32,12 +31,13 @@ use crate::http::routes::snapshot::restore_steps::{
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::issuer::Tenant;
 use crate::metrics;
-use crate::raft::{Consistency, NotCommitted, ProposeError};
-use crate::telemetry::chain;
 use konsul_api::archive::{
     AclDifference, AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings,
     BackupStatus, DestinationObservation, RestorablePeriod, RestoreCoverage, RestoreResponse,
 };
+use konsul_replication::durable::create_unnamed_file;
+use konsul_replication::raft::{Consistency, NotCommitted, ProposeError};
+use konsul_replication::telemetry::chain;
 use konsul_state::{Index, StateError, View};
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -234,7 +234,7 @@ struct TrialRestore {
     restored: RestoredState,
     /// The number of its keys that are not restored.
     skipped_key_count: u64,
-    demand: crate::storage::RestoreDemand,
+    demand: konsul_replication::storage::RestoreDemand,
 }
 
 impl TrialRestore {

@@ -13,10 +13,10 @@ use crate::http::audited::AuditedOperation;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::issuer::Issuer;
-use crate::raft::Consensus;
-use crate::requester::Requester;
-use crate::tasks::TaskTracker;
-use crate::telemetry::chain;
+use konsul_replication::raft::Consensus;
+use konsul_replication::requester::Requester;
+use konsul_replication::tasks::TaskTracker;
+use konsul_replication::telemetry::chain;
 
 /// Returns the signals for a restore. It misses an abort that was requested before this call.
 pub(crate) fn restore_signals(context: &MemberContext) -> RestoreSignals {

@@ -5,7 +5,7 @@
 
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::raft::Consistency;
+use konsul_replication::raft::Consistency;
 use konsul_state::{Command, TXN_RESULT_BYTES_MAX, TxnOp};
 
 /// Up to this size, the thread that serves the request measures the results itself.

@@ -4,7 +4,8 @@ use crate::cluster::datacenter::check_name;
 
 /// The first segments that name a view of the own datacenter.
 const VIEW_NAMES: [&str; 12] = [
-    "access", "acls", "backups", "changes", "hosts", "keys", "kv", "nodes", "services", "sessions", "settings", "tokens",
+    "access", "acls", "backups", "changes", "hosts", "keys", "kv", "nodes", "services", "sessions", "settings",
+    "tokens",
 ];
 
 /// Returns the address of the view that corresponds to this path of a request, which is not decoded. The address is relative, because a
@@ -97,7 +98,10 @@ mod tests {
             ("services", "./#/services/"),
             ("hosts/n1", "./../#/hosts/n1"),
             ("settings", "./#/settings/"),
-            ("dc1/services?filter=pay&status=critical&sort=Name:desc", "./../#/services/?find=pay&status=critical&sort=-Service"),
+            (
+                "dc1/services?filter=pay&status=critical&sort=Name:desc",
+                "./../#/services/?find=pay&status=critical&sort=-Service",
+            ),
             ("dc2/nodes?sort=Name%3Aasc", "./../#/hosts/?sort=Host&dc=dc2"),
         ] {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));

@@ -13,8 +13,8 @@ use crate::http::routes::acl::{
     read_response, view_after_blocking,
 };
 use crate::http::routes::settings::web_proxy;
-use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
+use konsul_replication::telemetry::chain;
 use konsul_state::{AclAuthMethod, AclWrite, Row, TokenLocality, View};
 use serde_json::Value;
 use std::time::Duration;
