@@ -6,6 +6,7 @@ mod restart;
 
 use crate::support::ctl::konsulctl;
 use crate::support::http::advised_admin_socket;
+use crate::support::wait::ensure;
 use crate::support::{Cluster, wait_until};
 use crate::surface::three_voters;
 use coverage::COVERAGE;
@@ -100,13 +101,14 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const APPLICATION_ROUTES: [&str; 18] = [
+const APPLICATION_ROUTES: [&str; 19] = [
     "/.well-known/",
     "/v1/acl/bootstrap",
     "/v1/acl/list",
     "/v1/agent/",
     "/v1/catalog/",
     "/v1/cluster/keys/",
+    "/v1/cluster/restart-impact/",
     "/v1/coordinate/",
     "/v1/event/",
     "/v1/health/",
@@ -262,17 +264,18 @@ fn archives(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
         metrics.lines().any(|line| is_it(line) && line.ends_with(count))
     };
     assert!(failures("kind=\"rehearsal\"", " 1") && failures("kind=\"base\"", " 0"), "{metrics}");
-    let digest = ctl.json(node, "cluster digest");
-    let saved = ctl.json(node, "snapshot save --verify backup.kbs");
+    // Audit rows and reported failures are written in the background.
+    let (digest, saved) = wait_until("nothing is written between a digest and a save", || {
+        let _ = std::fs::remove_file(ctl.dir.path().join("backup.kbs"));
+        let digest = ctl.json(node, "cluster digest");
+        let saved = ctl.json(node, "snapshot save --verify backup.kbs");
+        ensure(digest["index"] == saved["index"], format!("{digest} and {saved}")).map(|()| (digest, saved))
+    });
     assert_eq!(saved["verified"], true);
     let inspected = ctl.json(node, "snapshot inspect backup.kbs");
     let verified = ctl.json(node, "snapshot verify backup.kbs");
     assert_eq!((&verified["archive"], &verified["digest"]), (&inspected, &inspected["digest"]));
-    assert_eq!(
-        (&digest["index"], &digest["digest"]),
-        (&saved["index"], &saved["digest"]),
-        "nothing was written between"
-    );
+    assert_eq!(digest["digest"], saved["digest"]);
     let before = ctl.run_ok(node, "kv export");
     ctl.run_ok(node, "kv put after/archive 1");
     assert_eq!(ctl.run(node, "snapshot restore backup.kbs").status.code(), Some(2), "the restore was not confirmed");
