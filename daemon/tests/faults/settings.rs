@@ -170,7 +170,7 @@ fn a_new_destination_needs_a_recipient_and_the_archived_log_follows_it_without_a
         server.refusal("settings set backup.keep=--keep-all-of-it", "").contains("backup.keep: unexpected argument")
     );
     server.run_ok(&format!("{} backup.recipient=none --dry-run", to(&plain)), "");
-    assert_eq!(files_below(&plain), [Path::new(""); 0]);
+    assert!(files_below(&plain).is_empty(), "{:?}", files_below(&plain));
     server.run_ok(&format!("{} backup.recipient=none", to(&plain)), "");
     assert_eq!(count_with_extension(&plain, "kbs"), 1);
     server.start_service("snapshot job log");
