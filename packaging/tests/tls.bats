@@ -202,7 +202,7 @@ remove_node4() {
     on 4 rm --force /etc/credstore/join-token
     start_empty 4
     on 4 konsulctl cluster status | grep 'discovery alone does not join'
-    is_documented dns-srv 'DNS records alone do not let a host join'
+    is_documented dns-srv 'Hosts also need a token'
     # It finds the cluster, and so it forms no second one.
     run on 4 konsulctl cluster init
     [[ $status -ne 0 && $output == *"a member of an existing cluster"* ]]

@@ -164,7 +164,7 @@ def details_of_checks(d: Difference) -> object:
     return d.request.token == "anonymous" and re.search(r"\.(Output|Definition)\b", d.where) and d.in_konsul in ("", ABSENT)
 
 
-@known("lists of sessions and events", section="Access control")
+@known("Listing sessions or events", section="Access control")
 def anonymous_list(d: Difference) -> object:
     return d.request.token == "anonymous" and asks(d, "session/(info|list|node)|event/list") and statuses(d) == (200, 403)
 
@@ -247,7 +247,7 @@ def headers_of_errors(d: Difference) -> object:
     return d.where.startswith("header.x-consul-") and is_refused(d) and not (d.consul.status == 404 and asks(d, "kv/"))
 
 
-@known("Reporting on an unknown check", "Services and checks")
+@known("Updating an unknown check", "Services and checks")
 def unknown_check(d: Difference) -> object:
     return statuses(d) == (500, 404) and asks(d, "agent/check/(pass|warn|fail|update)/") and "Unknown check" in d.in_consul
 
@@ -261,7 +261,7 @@ def unknown_id(d: Difference) -> object:
     )
 
 
-@known("the id is a name on this host", "Services and checks")
+@known("a name passed instead of an id", "Services and checks")
 def name_as_id(d: Difference) -> object:
     return statuses(d) == (200, 404) and asks(d, r"agent/\w+/deregister/") and "It is the name of" in d.in_konsul
 
@@ -350,7 +350,7 @@ def indexes_on_agent(d: Difference) -> object:
 # Keys
 
 
-@known("`LockIndex` never goes back", "Locks")
+@known("`LockIndex` never decreases", "Locks")
 def lock_index(d: Difference) -> object:
     return d.where.endswith(".LockIndex") and d.in_konsul > d.in_consul
 
@@ -454,7 +454,7 @@ def cas_of_check(d: Difference) -> object:
     )
 
 
-@known("upper and lower case", "Services and checks")
+@known("case-insensitive", "Services and checks")
 def case_on_agent(d: Difference) -> object:
     if d.where.endswith(".Node") and isinstance(d.in_consul, str):
         return d.in_consul.lower() == str(d.in_konsul).lower()
@@ -465,7 +465,7 @@ def case_on_agent(d: Difference) -> object:
     return asks(d, r"agent/health/service/\w+/WEB") and d.consul.status == 404
 
 
-@known("upper and lower case", "Services and checks", changes_state=True)
+@known("case-insensitive", "Services and checks", changes_state=True)
 def case_of_service_id(d: Difference) -> object:
     is_unknown = statuses(d) == (500, 200) and re.search("Unknown service '[Ww]eb' for check", d.in_consul)
     return is_unknown and asks(d, "catalog/register") and ever(d, '"Service(ID)?": "Web"')
@@ -512,13 +512,13 @@ def shortened_key(d: Difference) -> object:
     return is_list and asks(d, "kv/.*separator=") and d.request.token != "root"
 
 
-@known("are all denied", section="Access control")
+@known("all of them are denied", section="Access control")
 def denied_list(d: Difference) -> object:
     is_empty = d.consul.status == 404 or d.consul.body == []
     return asks(d, "kv/") and is_empty and d.konsul.status == 403 and "'key:read' on the prefix" in texts(d)[1]
 
 
-@known("are all denied", section="Access control", changes_state=True)
+@known("all of them are denied", section="Access control", changes_state=True)
 def denied_tree(d: Difference) -> object:
     return asks(d, "txn") and after(d, '"Verb": "get-tree"') and "'key:read' on the prefix" in texts(d)[1]
 
@@ -545,7 +545,7 @@ def hidden_in_txn(d: Difference) -> object:
     return is_read and (statuses(d) == (409, 200) or d.where.endswith("#elements") and len(d.in_konsul) < len(d.in_consul))
 
 
-@known("only its creator", section="Access control", changes_state=True)
+@known("only by its creator", section="Access control", changes_state=True)
 def session_of_other(d: Difference) -> object:
     return asks(d, "session/destroy/") and statuses(d) == (200, 403) and re.search("can end it|'key:write'", texts(d)[1])
 
