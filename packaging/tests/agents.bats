@@ -90,7 +90,7 @@ has_no_open_port() {
   local before pid
   before=$(rows)
   [[ $before == *passing*web* ]]
-  load_begin 2
+  TOKEN=$(on 1 konsulctl acl token create --keys load/) load_begin 2
   pid=$(pid_of 2)
   on 2 systemctl restart konsul.service
   has_other_pid 2 "$pid"
