@@ -138,7 +138,7 @@ impl<D: Disk> OpenedLog<D> {
         }
         let Replay { mut index, write_cursor } = replay;
         let write_cursor = write_cursor.expect("the newest segment is in use");
-        let had_torn_tail = has_torn_tail(&write_cursor, &content, &unwritten)
+        let had_torn_tail = has_torn_tail(&write_cursor, content, &unwritten)
             .map_err(|error| error.with_intact_range(index.state.next_index))?;
         if let Some(missing) = index.first_missing_index() {
             return Err(damage_error(format!("entry {missing} is missing")));
@@ -200,7 +200,7 @@ pub fn peek_state<D: Disk>(disk: &D) -> Result<Option<LogMetadata>, OpenError> {
     }
     let newest = newest_written_segment(&files)?;
     let segment = files.remove(&newest).expect("it was found there");
-    let content = read_segment(&segment)?;
+    let content = read_first_batches(&segment, usize::MAX)?;
     let mut replay = Replay { index: SegmentIndex::new(), write_cursor: None };
     replay.apply_segment(Arc::new(segment), &content)?;
     Ok(Some(replay.index.state))
@@ -256,7 +256,7 @@ impl<F: DiskFile> Replay<F> {
 /// A batch is begun only after the one before was flushed. So a valid batch after `end` means damage, and is an error.
 fn has_torn_tail<F: DiskFile>(
     end: &WriteCursor<F>,
-    content: &[u8],
+    mut content: Vec<u8>,
     later_segments: &BTreeMap<u64, Segment<F>>,
 ) -> Result<bool, OpenError> {
     if mutant::is_active(Mutant::StopsAtInvalidBatch) {
@@ -265,14 +265,14 @@ fn has_torn_tail<F: DiskFile>(
 
     let begins_next_batch =
         |content: &[u8]| parse_batch_header(content).is_some_and(|(_, number)| number == end.next_batch_number);
-    check_no_later_batch(end, end.segment.number, content, end.offset)?;
+    check_no_later_batch(end, end.segment.number, &content, end.offset)?;
     let mut torn = begins_next_batch(&content[to_usize(end.offset)..]);
     for segment in later_segments.values() {
-        let later_content = read_segment(segment)?;
-        check_no_later_batch(end, segment.number, &later_content, 0)?;
-        segment.set_prefilled_bytes(prefill::prefilled_end_offset(&later_content, 0));
+        read_segment_into(segment, &mut content)?;
+        check_no_later_batch(end, segment.number, &content, 0)?;
+        segment.set_prefilled_bytes(prefill::prefilled_end_offset(&content, 0));
         // A recycled file still has the header of its earlier number.
-        let header = SegmentHeader::decode(&later_content);
+        let header = SegmentHeader::decode(&content);
         torn |= matches!(header, ParsedHeader::Valid(header) if header.segment_number == segment.number);
     }
     Ok(torn)
@@ -364,7 +364,7 @@ fn newest_written_segment<F: DiskFile>(files: &BTreeMap<u64, Segment<F>>) -> Res
                     segment_number: header.segment_number,
                     offset: to_u64(SEGMENT_HEADER_BYTES),
                 };
-                let content = read_segment(segment)?;
+                let content = read_first_batches(segment, 1)?;
                 if position.read_valid_batch(&content).is_some_and(|batch| batch.number == header.first_batch_number) {
                     return Ok(segment.number);
                 }
@@ -375,10 +375,26 @@ fn newest_written_segment<F: DiskFile>(files: &BTreeMap<u64, Segment<F>>) -> Res
     Err(damage_error("no segment has a valid beginning"))
 }
 
-fn read_segment<F: DiskFile>(segment: &Segment<F>) -> Result<Vec<u8>, OpenError> {
-    let mut content = vec![0; to_usize(segment.capacity_bytes)];
-    read_segment_into(segment, &mut content)?;
-    Ok(content)
+/// Reads the beginning of a segment, with at least this many batches if it has them. It follows their lengths, and verifies nothing.
+fn read_first_batches<F: DiskFile>(segment: &Segment<F>, count: usize) -> Result<Vec<u8>, OpenError> {
+    const READ_BYTES: usize = 256 << 10;
+    let capacity = to_usize(segment.capacity_bytes);
+    let mut content = Vec::new();
+    let mut batches_end = SEGMENT_HEADER_BYTES;
+    let mut batches_left = count;
+    loop {
+        let read_end = content.len();
+        let needed_end = (batches_end + BATCH_HEADER_BYTES).next_multiple_of(READ_BYTES).min(capacity);
+        if needed_end > read_end {
+            content.resize(needed_end, 0);
+            segment.file.read_at(to_u64(read_end), &mut content[read_end..]).map_err(disk_error("read a segment"))?;
+        }
+        match content.get(batches_end..).and_then(parse_batch_header) {
+            Some((length, _)) if batches_left > 0 && length <= capacity - batches_end => batches_end += length,
+            Some(_) | None => return Ok(content),
+        }
+        batches_left -= 1;
+    }
 }
 
 /// Reads a segment into a buffer that may have been used before. The page faults of a new one cost more than the read.

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use konsul_log::{Batch, Directory, EntryPosition, OpenedLog, Options};
+use konsul_log::{Batch, Directory, EntryPosition, OpenedLog, Options, peek_state};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::thread;
@@ -40,6 +40,19 @@ fn a_purged_segment_is_used_again() {
         preparer.run_until_idle().unwrap();
     }
     assert!(log.disk_usage().recycled_segments > 0, "{:?}", log.disk_usage());
+}
+
+#[test]
+fn the_state_of_an_open_log_is_peeked_with_batches_of_any_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let directory = || Directory::open(dir.path()).unwrap();
+    let mut log = OpenedLog::open(directory(), Options { segment_bytes: 1 << 20, ..OPTIONS }, 7, |_| {}).unwrap().log;
+    for (index, bytes) in (0..).zip([10, 600_000, 10, 300_000, 700_000, 10, 2_000_000]) {
+        let mut batch = Batch::new();
+        batch.append_entry(index, |out| out.extend_from_slice(&vec![1; bytes]));
+        log.write(&mut batch).unwrap();
+        assert_eq!(peek_state(&directory()).unwrap().unwrap().next_index, index + 1);
+    }
 }
 
 #[test]
