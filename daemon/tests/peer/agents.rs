@@ -68,13 +68,14 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     assert!(connect(&server, &host, ca.public_key_pin()).await.is_err(), "one address has no more places");
 
     let member = PeerTls::from_credentials(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
-    member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
+    let (of_member, _) =
+        member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
     assert!(hosts.try_join_next().is_none(), "a handshake was computed on the runtime of consensus");
 
     let (end, ended) = oneshot::channel::<()>();
     let driving = thread::spawn(move || busy.block_on(ended));
-    for connected in hosts.join_all().await {
-        let group = connected.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap().name();
+    for stream in hosts.join_all().await.into_iter().map(Result::unwrap).chain([of_member]) {
+        let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap().name();
         assert_eq!(group, NamedGroup::X25519, "other groups take several times as long");
     }
     end.send(()).unwrap();

@@ -113,8 +113,8 @@ impl Sources {
         let pinned = self.issued.iter().flat_map(|issued| &issued.roots);
         let chain = to_members.chain.iter().chain(pinned).cloned().collect();
         let to_joiners = PresentedChain { chain, ..to_members };
-        let to_agents =
-            PresentedChain { chain: to_joiners.chain.clone(), provider: &agents::crypto_provider(), ..to_members };
+        let cheapest = &agents::crypto_provider();
+        let to_agents = PresentedChain { chain: to_joiners.chain.clone(), provider: cheapest, ..to_members };
 
         let algorithms = provider.signature_verification_algorithms;
         let requiring =
@@ -142,7 +142,8 @@ impl Sources {
                 requiring(RequiredOfClient::AnyKey),
                 &agents::DATACENTER_ALPN,
             )?,
-            client: to_members.client_config(server_trust)?,
+            // Even idle members connect to each other every few seconds.
+            client: PresentedChain { provider: cheapest, ..to_members }.client_config(server_trust)?,
             client_verifier,
         };
         Ok((to_joiners.server_config(TlsVersion::V1_3, joiner_verifier, &[JOIN_ALPN])?, member))
