@@ -8,6 +8,8 @@ use rand::{Rng, RngExt as _};
 
 /// The most addresses that accompany a forwarded reply. They take about 6 KB, each time.
 const ACCOMPANYING_ADDRESSES_MAX: usize = 256;
+/// A longer answer is not sent to agents, because each change would send all of it again. They forward the queries for it.
+const FOLLOWED_ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// A record without its owner name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,6 +179,11 @@ impl Reply {
     pub(super) fn is_choice_of_addresses(&self) -> bool {
         (2..=ACCOMPANYING_ADDRESSES_MAX).contains(&self.entries.len())
             && self.entries.iter().all(|entry| entry.record.is_address())
+    }
+
+    /// Returns whether agents forward each query for this answer, instead of following its changes.
+    pub(super) fn is_too_long_to_follow(&self) -> bool {
+        self.memory_bytes() > FOLLOWED_ANSWER_BYTES_MAX
     }
 
     /// Returns the approximate memory size.

@@ -1,13 +1,14 @@
 //! Answers queries from one version of the state. It keeps no answers, so threads can share it.
 
 use super::cache::initial_entry_order;
-use super::config::DnsConfig;
+use super::config::{DnsConfig, DnsOverrides};
 use super::lookup::{Lookup, Reach, topics_to_watch};
 use super::message::{self, InvalidQuery, Request, TransportLimits};
 use super::names::CatalogNameIndex;
 use super::records::{LinkQuestion, OwnerName, Record, RecordGroup, Reply};
 use super::zone::{NameCategory, NameSubject, Zone};
 use crate::acl::{AccessError, AclGuard, AclResolver, Caller, Principal};
+use crate::upstream::LastResponses;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -17,8 +18,23 @@ use konsul_replication::raft::{Consensus, Consistency, ReadError, ReadPermit};
 use konsul_replication::watch::Topic;
 use konsul_state::{Index, View};
 use std::cell::OnceCell;
+use std::rc::Rc;
 use std::sync::Mutex;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+const LONG_ANSWERS_BYTES_MAX: usize = 32 << 20;
+
+/// The answers about services that are too long for agents to follow, so that agents forward each query for them. Unlike the cache of
+/// a server's own clients, it never has an outdated answer, because agents order the answers by their indexes.
+#[derive(Default)]
+pub(super) struct LongAnswers(LastResponses<(DnsOverrides, Query), LongAnswer, LONG_ANSWERS_BYTES_MAX>);
+
+/// Valid until the service or the permissions change.
+struct LongAnswer {
+    reply: Rc<Reply>,
+    service_index: Index,
+    acl_index: Index,
+}
 
 /// Answers queries by the rules of this node. The caller chooses the version of the state.
 pub(super) struct Resolver {
@@ -120,6 +136,7 @@ impl Resolver {
         protocol: Protocol,
         host: &str,
         view: &View,
+        long_answers: &mut LongAnswers,
     ) -> Result<Option<Resolved>, ReadError> {
         let request = match message::parse_query(query) {
             Ok(request) => request,
@@ -133,8 +150,18 @@ impl Resolver {
                 }));
             }
         };
-        let reply = self.reply(&request.question, host, view)?;
+        let unreadable = |source| ReadError::StateUnreadable { source };
+        let selector = self.instance_selector(&request.question);
+        let service_index = selector.map(|it| view.service_index(&it.service)).transpose().map_err(unreadable)?;
+        let reply = match (service_index, &self.origin) {
+            (Some(index), QueryOrigin::Local) => {
+                self.service_reply(&request.question, index, host, view, long_answers)?
+            }
+            // Each client of a link has its own permissions.
+            (None, _) | (_, QueryOrigin::Link { .. }) => Rc::new(self.reply(&request.question, host, view)?),
+        };
         if reply.link_question.is_some() {
+            let reply = Rc::unwrap_or_clone(reply);
             return Ok(Some(Resolved::Deferred(Box::new(DeferredQuery { request, reply }))));
         }
         let mut out = Vec::new();
@@ -147,17 +174,37 @@ impl Resolver {
             &mut rand::rng(),
         );
         // The earliest state known to have this answer. For a question about one service, that is the last change of the service.
-        let state_index = if reply.is_cacheable
-            && let Some(selector) = self.instance_selector(&request.question)
-        {
-            view.service_index(&selector.service)
-        } else {
-            view.applied_index()
+        let state_index = match service_index {
+            Some(index) if reply.is_cacheable => index,
+            Some(_) | None => view.applied_index().map_err(unreadable)?,
         };
-        let state_index = state_index.map_err(|source| ReadError::StateUnreadable { source })?;
         let has_only_drained = reply.has_only_drained;
-        let all_addresses = if reply.is_choice_of_addresses() { Some(Box::new(reply)) } else { None };
+        let all_addresses =
+            if reply.is_choice_of_addresses() { Some(Box::new(Rc::unwrap_or_clone(reply))) } else { None };
         Ok(Some(Resolved::Message { message: out, all_addresses, state_index, has_only_drained }))
+    }
+
+    /// Returns the reply about a service that has changed last at `service_index`. A long one is computed once for each change.
+    pub(super) fn service_reply(
+        &self,
+        question: &Query,
+        service_index: Index,
+        host: &str,
+        view: &View,
+        LongAnswers(answers): &mut LongAnswers,
+    ) -> Result<Rc<Reply>, ReadError> {
+        let acl_index = self.anonymous_guard(view)?.index();
+        let key = (self.config.overrides.clone(), question.clone());
+        let is_current = |answer: &LongAnswer| answer.service_index == service_index && answer.acl_index == acl_index;
+        if let Some(answer) = answers.get_if_permitted(&key, Instant::now(), is_current) {
+            return Ok(Rc::clone(&answer.reply));
+        }
+        let reply = Rc::new(self.reply(question, host, view)?);
+        if reply.is_cacheable && reply.is_too_long_to_follow() {
+            let answer = LongAnswer { reply: Rc::clone(&reply), service_index, acl_index };
+            answers.insert(key, answer, reply.memory_bytes(), Instant::now());
+        }
+        Ok(reply)
     }
 
     /// Returns the limits for replies over this protocol.

@@ -9,7 +9,7 @@ use super::message::{self, InvalidQuery, TransportLimits};
 use super::names::CatalogNameIndex;
 use super::recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use super::records::Reply;
-use super::resolver::{Protocol, Resolver};
+use super::resolver::{LongAnswers, Protocol, Resolver};
 use super::zone::{NameCategory, Zone};
 use crate::acl::{AclResolver, Caller, Principal};
 use crate::mangled::fuzz;
@@ -477,9 +477,11 @@ fn a_resolver_answers_from_the_given_view_and_marks_which_answers_are_cacheable(
     let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let view = server.scratch.store().view().unwrap();
     let asked = |bytes: &[u8]| {
-        resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|resolved| match resolved {
-            super::resolver::Resolved::Message { message, .. } => message,
-            super::resolver::Resolved::Deferred(_) => panic!("there is no link"),
+        resolver.resolve(bytes, Protocol::Udp, "n1", &view, &mut LongAnswers::default()).unwrap().map(|resolved| {
+            match resolved {
+                super::resolver::Resolved::Message { message, .. } => message,
+                super::resolver::Resolved::Deferred(_) => panic!("there is no link"),
+            }
         })
     };
     for (name, kind) in [("n1.node.consul", "A"), ("1.5.0.10.in-addr.arpa", "PTR")] {
@@ -497,6 +499,25 @@ fn a_resolver_answers_from_the_given_view_and_marks_which_answers_are_cacheable(
         let question = message::parse_query(&query(name, kind, None)).unwrap().question;
         assert_eq!(resolver.reply(&question, "n1", &view).unwrap().is_cacheable, expected, "{name}");
     }
+}
+
+#[test]
+fn a_long_answer_is_reused_until_its_service_or_the_permissions_change() {
+    let server = Server::new(many_instances("db", 400));
+    let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
+    let question = message::parse_query(&query("db.service.consul", "SRV", None)).unwrap().question;
+    let mut answers = LongAnswers::default();
+    let mut reply = || {
+        let view = server.scratch.store().view().unwrap();
+        resolver.service_reply(&question, view.service_index("db").unwrap(), "n1", &view, &mut answers).unwrap()
+    };
+    let first = reply();
+    server.register(&json!({ "Node": "other", "Address": "10.0.5.1" }));
+    assert!(std::rc::Rc::ptr_eq(&first, &reply()));
+    server.register(&shard(1, "blue", "up", "passing"));
+    assert_eq!(reply().entries.len(), 401);
+    server.apply(&Command::Acl(AclWrite::Mode(AclMode::On)));
+    assert_eq!(reply().entries.len(), 0);
 }
 
 fn config() -> DnsConfig {

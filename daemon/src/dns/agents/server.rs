@@ -10,7 +10,7 @@ use crate::acl::AclResolver;
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::forwarding::links::LinkForwarder;
 use crate::dns::forwarding::subscription::{ServerFreshness, put_answer, put_udp_limits, with_frame};
-use crate::dns::resolver::{Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
+use crate::dns::resolver::{LongAnswers, Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
 use crate::dns::spawn_runtime_thread;
 use crate::link::Links;
 use crate::upstream::LinkGrant;
@@ -110,6 +110,7 @@ impl DnsForAgents {
                 consensus,
                 resolvers: RefCell::default(),
                 shared_answers: RefCell::default(),
+                long_answers: RefCell::default(),
                 host_turns: HostTurns::default(),
                 time_slice_permits: Semaphore::new(1),
                 paused_until: Cell::new(Instant::now()),
@@ -160,6 +161,7 @@ struct Worker {
     consensus: Consensus,
     resolvers: RefCell<HashMap<HostSettings, Rc<HostResolver>>>,
     shared_answers: RefCell<SharedAnswers>,
+    long_answers: RefCell<LongAnswers>,
     host_turns: HostTurns,
     /// Orders the turns of the subscriptions.
     time_slice_permits: Semaphore,
@@ -239,7 +241,10 @@ impl Worker {
         protocol: Protocol,
     ) -> Result<Option<ForwardedResponse>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
-        let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
+        let resolve = || {
+            let view = self.consensus.view(&permit)?;
+            resolver.resolve(query, protocol, &host.name, &view, &mut self.long_answers.borrow_mut())
+        };
         let Some(resolved) = self.host_turns.run(&host.name, resolve).await? else { return Ok(None) };
         match resolved {
             Resolved::Message { message, all_addresses, state_index, has_only_drained } => {

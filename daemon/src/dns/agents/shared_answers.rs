@@ -21,8 +21,6 @@ use std::rc::Rc;
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The approximate size of an entry without its content.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// A longer answer is not sent, because each change would send all of it again. The host forwards queries for it.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default)]
 pub(in crate::dns) struct SharedAnswers {
@@ -222,7 +220,7 @@ impl AnswerContent {
 fn compute_content(resolver: &Resolver, question: &Query, view: &View) -> Result<AnswerContent, ReadError> {
     // No host is named, because all hosts share the answer. One that depends on the host of the client is not cacheable.
     let reply = resolver.reply(question, "", view)?;
-    Ok(if reply.memory_bytes() > ANSWER_BYTES_MAX {
+    Ok(if reply.is_too_long_to_follow() {
         AnswerContent::TooLong
     } else if reply.is_cacheable {
         let weights = Rc::from(&reply.weights[..]);
