@@ -33,7 +33,8 @@ mod secrets;
 mod token_label;
 
 pub use guard::lookup::{
-    is_enforced_anonymous, may_see_check_details, require_token_to_list, shown_check, shown_checks,
+    is_enforced_anonymous, may_see_check_details, may_see_whole_catalog, require_token_to_list, shown_check,
+    shown_checks,
 };
 pub use guard::{AclGuard, Denied, Visibility, from_api_rules, to_api_rules};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};

@@ -20,6 +20,11 @@ impl AgentManagedRows {
         AgentManagedRows { host, host_checks, newest_results: OnceLock::new() }
     }
 
+    /// Keeps only the instances of this service, with their checks and those of the host.
+    pub fn of_service_name(self, name: &str) -> Result<AgentManagedRows, ChecksError> {
+        Ok(AgentManagedRows::new(self.host.subset_by_service_name(name)?, self.host_checks))
+    }
+
     /// Returns the services, sorted by id.
     pub fn services(&self) -> Result<Vec<Row<Service<'_>>>, ChecksError> {
         Ok(self.host.services()?.into_iter().filter(|row| is_agent_managed(row.value.origin)).collect())

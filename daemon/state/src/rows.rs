@@ -51,6 +51,9 @@ pub(crate) fn decode<'a, T: Decode<'a>>(record: &'a [u8]) -> Result<Row<T>, Deco
     Ok(Row { value, create_index, modify_index })
 }
 
+/// Three texts of a row, without the check that they are UTF-8.
+pub(crate) type ThreeTexts<'r> = (&'r [u8], &'r [u8], &'r [u8]);
+
 /// Decodes the first fields of a row, which is faster than to decode all of them.
 pub(crate) fn decode_leading_fields<'a, T: Decode<'a>>(record: &'a [u8]) -> Result<T, DecodeError> {
     let mut from = Reader::new(record);

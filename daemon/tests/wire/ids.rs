@@ -156,6 +156,15 @@ fn no_status_header_or_index_confirms_a_guess_about_hidden_data() {
             assert_not_confirmed(hosts.server(), token, (line, body), guesses);
         }
     }
+    // A list by status or by metadata has only what the client may see, and is marked if anything is hidden.
+    let of_all = hosts.token("all", r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#);
+    for line in ["GET /v1/health/state/warning", "GET /v1/catalog/services?node-meta=tier:hush"] {
+        for (token, may_see) in [(&of_all, true), (&reader, false)] {
+            let reply = send_as(hosts.server(), token, line, "");
+            assert_eq!(reply.text().contains("hush"), may_see, "{line}: {reply}");
+            assert_eq!(reply.header("x-consul-results-filtered-by-acls").is_none(), may_see, "{line}");
+        }
+    }
     // The names of services need no permission for their hosts, whose data stays hidden.
     let of_services = hosts.token("services", r#"service_prefix "" { policy = "read" }"#);
     for line in ["GET /v1/catalog/services?node-meta=tier:ID", "GET /v1/catalog/services?filter=Address==ID"] {

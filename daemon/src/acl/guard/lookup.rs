@@ -43,6 +43,13 @@ pub fn require_token_to_list(guard: &AclGuard, kinds: &[Resource]) -> Result<(),
     kinds.first().map_or(Ok(()), |kind| Err(Denied { accessor: ANONYMOUS_ACCESSOR, missing: missing(kind) }))
 }
 
+/// Returns whether the client has the permission for all hosts and services, whichever exist. Then a list need not show the guard the rows
+/// that it leaves out: none of them would mark the response as filtered, or be recorded in watch mode.
+pub fn may_see_whole_catalog(guard: &AclGuard) -> bool {
+    let Some(Enforcement { token, .. }) = &guard.0 else { return true };
+    [Resource::Node, Resource::Service].into_iter().all(|kind| token.permissions.allows_reading_tree(kind, b""))
+}
+
 /// Returns whether the client may see the output and the definitions of the checks of a service or host that it sees. That takes a
 /// token, because they contain what an application has answered, and sometimes its secrets.
 pub fn may_see_check_details(guard: &AclGuard, resource: Resource, name: &str) -> bool {

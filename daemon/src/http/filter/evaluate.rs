@@ -14,6 +14,24 @@ pub(super) fn evaluate(test: &Predicate, element: &[u8], budget: &mut RegexTimeB
     satisfies_predicate(test, element, budget)
 }
 
+/// Returns whether the test requires another value for one of these fields, which are given by name.
+pub(super) fn rules_out(test: &Predicate, texts: &[(&str, &str)]) -> bool {
+    match test {
+        Predicate::All(tests) => tests.iter().any(|test| rules_out(test, texts)),
+        Predicate::Any(tests) => tests.iter().all(|test| rules_out(test, texts)),
+        Predicate::Compare(Comparison {
+            field_path,
+            operator: Operator::Equal,
+            operand: Operand::Text(wanted),
+            ..
+        }) => {
+            let [field] = &field_path[..] else { return false };
+            texts.iter().any(|(name, text)| *name == field.name && text != wanted)
+        }
+        Predicate::Compare(_) | Predicate::Not(_) => false,
+    }
+}
+
 fn satisfies_predicate(
     test: &Predicate,
     element: Value<'_>,

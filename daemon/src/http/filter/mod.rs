@@ -69,6 +69,11 @@ impl Filter {
         Ok(Filter { text: text.into(), predicate: Arc::new(test) })
     }
 
+    /// Returns whether the filter rejects every element that has these texts as fields, so that the element need not be encoded.
+    pub(crate) fn rules_out(&self, texts: &[(&str, &str)]) -> bool {
+        evaluate::rules_out(&self.predicate, texts)
+    }
+
     /// Returns whether this element, as JSON, belongs to the response. All elements of a response share one budget.
     pub(crate) fn accepts(&self, element: &[u8], budget: &mut RegexTimeBudget) -> Result<bool, BudgetExceeded> {
         evaluate::evaluate(&self.predicate, element, budget)
@@ -135,6 +140,24 @@ mod tests {
             "(Service.Port == 8080 or Node.Node == n1) and Node.Node == n2",
         ] {
             assert!(!accepts(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_element_is_ruled_out_only_if_no_other_field_could_make_it_match() {
+        for (text, expected) in [
+            ("Node == n2", true),
+            ("Node == N1", true),
+            ("Node == n2 and Address == a", true),
+            ("Node == n2 or Node == n3", true),
+            ("Node == n1", false),
+            ("Node != n2", false),
+            ("not Node == n2", false),
+            ("n in Node", false),
+            ("Node == n2 or Address == a", false),
+            ("Meta.Node == n2", false),
+        ] {
+            assert_eq!(Filter::new(text, NODE_FIELDS).unwrap().rules_out(&[("Node", "n1")]), expected, "{text}");
         }
     }
 

@@ -9,7 +9,7 @@ use crate::http::read::Query;
 use crate::http::route::{
     Handler, LINKED_DC, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder,
 };
-use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks};
+use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks, sorted_instances};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{newest_index, service_index, service_topics};
 use crate::http::routes::catalog::selection::{CatalogSelector, NODE_META, TAG};
@@ -104,12 +104,10 @@ impl TargetsLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        for_each_with_checks(view, name, None, page.rows_max(), |instance, checks| {
-            let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-            if guard.may_see_instance(instance)
-                && self.selection.matches(instance)
-                && (!self.only_passing || is_passing())
-            {
+        let mut instances = sorted_instances(view, name, None, page.rows_max())?;
+        instances.retain(|instance| guard.may_see_instance(instance) && self.selection.matches(instance));
+        for_each_with_checks(view, &instances, |instance, checks| {
+            if !self.only_passing || checks.iter().all(|check| check.value.status == CheckStatus::Passing) {
                 page.write_element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;
             }
             Ok(ControlFlow::Continue(()))

@@ -34,7 +34,7 @@ impl Permissions {
         for Rule { resource, name, is_prefix, level } in rules {
             let names = set.entry(*resource).or_default();
             let names = if *is_prefix { &mut names.prefixes } else { &mut names.exact };
-            add_level(names, resource.normalize_name(name.as_bytes()), *level);
+            add_level(names, resource.normalize_name(name.as_bytes()).into_owned(), *level);
         }
         Permissions::from_set(set)
     }

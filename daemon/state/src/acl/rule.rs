@@ -1,6 +1,7 @@
 //! Rules: the resources that a client may use, and the level of access.
 
 use super::policy_parser::{Field, Value, parse};
+use std::borrow::Cow;
 
 /// The kind of resource that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,11 +84,12 @@ impl Resource {
     }
 
     /// Returns a name in the form in which it is compared. Upper and lower case are equal in names of hosts, services and queries.
-    pub(super) fn normalize_name(self, name: &[u8]) -> Vec<u8> {
-        match self {
-            Resource::Key | Resource::Event => name.to_vec(),
-            _named_in_any_case => name.to_ascii_lowercase(),
+    pub(super) fn normalize_name(self, name: &[u8]) -> Cow<'_, [u8]> {
+        let ignores_case = !matches!(self, Resource::Key | Resource::Event);
+        if ignores_case && name.iter().any(u8::is_ascii_uppercase) {
+            return Cow::Owned(name.to_ascii_lowercase());
         }
+        Cow::Borrowed(name)
     }
 }
 

@@ -4,7 +4,7 @@ use super::{Node, Service};
 use crate::check::{Check, CheckStatus};
 use crate::codec::DecodeError;
 use crate::indexes::TableIndexes;
-use crate::rows::{self, Row};
+use crate::rows::{self, Row, ThreeTexts};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, NODES, NODES_BY_ID, SERVICE_INDEXES, SERVICES, SERVICES_BY_NAME};
 use crate::{Index, StateError, View};
 
@@ -28,8 +28,12 @@ pub struct Instance<'v> {
     pub service: Row<Service<'v>>,
 }
 
-/// The first fields of a [`Check`]: host, id and name, and the status.
-type CheckLeadingFields<'v> = ((&'v str, &'v str, &'v str), CheckStatus);
+/// Returns the status of a stored check. The host, id and name in front of it are skipped as bytes.
+fn decode_status(record: &[u8]) -> Result<CheckStatus, StateError> {
+    let (_names, status): (ThreeTexts<'_>, CheckStatus) =
+        rows::decode_leading_fields(record).map_err(|e| CHECKS.damaged(e))?;
+    Ok(status)
+}
 
 impl View {
     /// Returns the host with this name.
@@ -104,9 +108,9 @@ impl View {
     pub fn check_counts_by_status(&self) -> Result<[u64; CheckStatus::ALL.len()], StateError> {
         let mut counts = [0; CheckStatus::ALL.len()];
         for record in self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])? {
-            let check = rows::decode::<Check<'_>>(record?.1).map_err(|e| CHECKS.damaged(e))?.value;
+            let found = decode_status(record?.1)?;
             for (status, count) in CheckStatus::ALL.into_iter().zip(&mut counts) {
-                *count += u64::from(status == check.status);
+                *count += u64::from(status == found);
             }
         }
         Ok(counts)
@@ -158,23 +162,22 @@ impl View {
         self.row(CHECKS, &rows::key(&[node, id]))
     }
 
-    /// Returns all checks, ordered by host and id.
-    pub fn checks(&self) -> Result<Vec<Row<Check<'_>>>, StateError> {
-        self.rows(CHECKS, &[])
+    /// Returns the checks whose status is wanted, ordered by host and id. Of the others, only the status is decoded.
+    pub fn checks_by_status(
+        &self,
+        is_wanted: impl Fn(CheckStatus) -> bool,
+    ) -> Result<impl Iterator<Item = Result<Row<Check<'_>>, StateError>>, StateError> {
+        let records = self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])?;
+        Ok(records.filter_map(move |record| match record.and_then(|(_, row)| Ok((decode_status(row)?, row))) {
+            Ok((status, row)) if is_wanted(status) => Some(rows::decode(row).map_err(|e| CHECKS.damaged(e))),
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        }))
     }
 
-    /// Returns all critical checks. Of the others, only the fields up to the status are read.
+    /// Returns all critical checks.
     pub fn critical_checks(&self) -> Result<Vec<Row<Check<'_>>>, StateError> {
-        let mut critical = Vec::new();
-        for record in self.store.tables.at(CHECKS).scan_prefix(&self.txn, &[])? {
-            let (_, record) = record?;
-            let (_names, status) =
-                rows::decode_leading_fields::<CheckLeadingFields<'_>>(record).map_err(|e| CHECKS.damaged(e))?;
-            if status == CheckStatus::Critical {
-                critical.push(rows::decode(record).map_err(|e| CHECKS.damaged(e))?);
-            }
-        }
-        Ok(critical)
+        self.checks_by_status(|status| status == CheckStatus::Critical)?.collect()
     }
 
     /// Returns the time at which the status of this check last changed, in milliseconds since 1970, if it is known.

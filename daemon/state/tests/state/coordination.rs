@@ -452,6 +452,27 @@ fn reading_a_host_returns_all_its_rows_and_none_of_other_hosts() {
 }
 
 #[test]
+fn the_rows_of_a_host_are_found_by_id_and_by_service_name_in_any_case() {
+    let log = Log::new();
+    log.register(web_on("n1"));
+    // The underscore sorts between upper and lower case.
+    let ids = ["B", "_", "a", "a-1", "É", "Z"];
+    for id in ids {
+        let checks = vec![check(id, id, CheckStatus::Passing)];
+        log.register(Registration { service: Some(service(id, "db")), checks, ..web_on("n1") });
+    }
+    let view = log.view();
+    let host = view.host_rows("n1").unwrap();
+    for id in ["", "b", "_", "A", "A-1", "a-", "É", "é", "z", "zz"] {
+        assert_eq!(host.service(id).unwrap(), view.service("n1", id).unwrap(), "{id}");
+        assert_eq!(host.check(id).unwrap(), view.check("n1", id).unwrap(), "{id}");
+    }
+    let expected = view.host_rows_subset("n1", &[&[""], &ids[..]].concat(), &[]).unwrap();
+    assert_eq!((expected.services().unwrap().len(), expected.checks().unwrap().len()), (6, 7));
+    assert_eq!(host.subset_by_service_name("DB").unwrap(), expected);
+}
+
+#[test]
 fn the_newest_events_are_retained_and_their_ids_encode_their_indexes() {
     let log = Log::new();
     for _ in 0..EVENTS_MAX + 2 {

@@ -108,16 +108,15 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
 /// Returns the worst status of all instances with this name.
 pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
-    let host_rows = context.host_checks.agent_managed_rows().await?;
+    let host_rows = context.host_checks.agent_managed_rows().await?.of_service_name(&wanted)?;
     let guard = context.servers.permissions_to_read(request, &wanted).await?;
     guard.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let services = host_rows.services()?;
     let checks = host_rows.checks()?;
-    let instances = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
-    let healths: Vec<AgentServiceHealth> = instances
-        .clone()
-        .map(|service| health_of(&shown_checks(&guard, &checks), service, request.datacenter))
-        .collect();
+    let instances = services.iter().map(|row| &row.value);
+    let shown = shown_checks(&guard, &checks);
+    let healths: Vec<AgentServiceHealth> =
+        instances.clone().map(|service| health_of(&shown, service, request.datacenter)).collect();
     if healths.is_empty() {
         return Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }

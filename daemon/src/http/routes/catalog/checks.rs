@@ -9,7 +9,7 @@ use konsul_state::{Check, CheckStatus, Instance, Row, View};
 use std::ops::ControlFlow;
 
 /// Returns the instances of a service. `near` defines the order; `None` sorts by host name.
-pub(super) fn sorted_instances<'v>(
+pub(crate) fn sorted_instances<'v>(
     view: &'v View,
     name: &str,
     near: Option<&Order>,
@@ -22,20 +22,16 @@ pub(super) fn sorted_instances<'v>(
     Ok(instances)
 }
 
-/// Calls `each` for the instances of a service, with the checks of their host followed by their own, until it returns `Break`. `near`
-/// defines the order; `None` sorts by host name.
+/// Calls `each` for these instances, with the checks of their host followed by their own, until it returns `Break`.
 pub(crate) fn for_each_with_checks(
     view: &View,
-    name: &str,
-    near: Option<&Order>,
-    instances_max: usize,
+    instances: &[Instance<'_>],
     mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, LookupError>,
 ) -> Result<(), LookupError> {
-    let instances = sorted_instances(view, name, near, instances_max)?;
     let mut checks: Vec<Row<Check<'_>>> = Vec::new();
     let mut host = "";
     let mut host_check_count = 0;
-    for instance in &instances {
+    for instance in instances {
         let node = instance.node.value.name;
         // Instances on the same host usually follow each other, so the checks of the host are reused.
         if node != host {
@@ -52,20 +48,18 @@ pub(crate) fn for_each_with_checks(
     Ok(())
 }
 
-/// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, a second
+/// Offers these instances to `select`, until it has returned `true` for `selected_max` of them. If it selects none, a second
 /// pass offers the drained instances without their drain marks. Returns `true` if the selected instances are drained ones from that second
 /// pass.
 pub(crate) fn select_usable(
     view: &View,
-    name: &str,
-    near: Option<&Order>,
-    instances_max: usize,
+    instances: &[Instance<'_>],
     selected_max: usize,
     mut select: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<bool, LookupError>,
 ) -> Result<bool, LookupError> {
     let mut selected = 0;
     let mut has_drained = false;
-    for_each_with_checks(view, name, near, instances_max, |instance, checks| {
+    for_each_with_checks(view, instances, |instance, checks| {
         has_drained |= without_drain_marks(checks).is_some();
         if select(instance, checks)? {
             selected += 1;
@@ -76,7 +70,7 @@ pub(crate) fn select_usable(
         return Ok(false);
     }
 
-    for_each_with_checks(view, name, near, instances_max, |instance, checks| {
+    for_each_with_checks(view, instances, |instance, checks| {
         if let Some(unmarked) = without_drain_marks(checks)
             && select(instance, &unmarked)?
         {

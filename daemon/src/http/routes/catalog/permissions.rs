@@ -34,13 +34,11 @@ impl RegisteredRows for HostRows {
         if !is_this_host {
             return Ok(None);
         }
-        let mut services = self.services()?.into_iter().map(|row| row.value);
-        Ok(services.find(|service| service.id.eq_ignore_ascii_case(id)).map(|service| service.name))
+        Ok(self.service(id)?.map(|row| row.value.name))
     }
 
     fn service_of_check(&self, _own: &str, id: &str) -> Result<Option<&str>, ApiError> {
-        let mut checks = self.checks()?.into_iter().map(|row| row.value);
-        Ok(checks.find(|check| check.id.eq_ignore_ascii_case(id)).map(|check| check.service_id))
+        Ok(self.check(id)?.map(|row| row.value.service_id))
     }
 }
 

@@ -4,7 +4,7 @@ use super::checks::{for_each_with_checks, select_usable, sorted_instances, write
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::CatalogSelector;
-use crate::acl::{AclGuard, shown_check, shown_checks};
+use crate::acl::{AclGuard, may_see_whole_catalog, shown_check, shown_checks};
 use crate::checks::{failing_checks, failing_since_ms};
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
@@ -184,6 +184,11 @@ impl CatalogLookup {
         self.selection.depends_on_hosts() || self.filter.is_some()
     }
 
+    /// Returns whether the filter rejects every element with these fields.
+    fn filter_rules_out(&self, texts: &[(&str, &str)]) -> bool {
+        self.filter.as_ref().is_some_and(|filter| filter.rules_out(texts))
+    }
+
     fn write_nodes(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.node_count()?)?;
         page.write_literal("[");
@@ -193,6 +198,9 @@ impl CatalogLookup {
             near.arrange(&mut nodes, |row| (row.value.name, row.value.address));
         }
         for row in nodes.iter().filter(|row| is_shown(&row.value)) {
+            if self.filter_rules_out(&[("Node", row.value.name), ("Address", row.value.address)]) {
+                continue;
+            }
             page.write_element(None, self.filter.as_ref(), |out| json::write_node(out, row, &self.datacenter))?;
         }
         page.write_literal("]");
@@ -202,13 +210,35 @@ impl CatalogLookup {
     /// Writes an object with the name of each visible service, and the distinct tags of its selected instances.
     fn write_services(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.total_instance_count()?)?;
+        let services = self.selected_services(view, guard, page)?;
+        page.write_literal("{");
+        for (name, tags) in &services {
+            let write = |out: &mut Vec<u8>| {
+                write_comma_separated(out, &tags.in_order, |out, tag| write_string(out, tag.as_bytes()))
+            };
+            page.write_element(Some(name), None, write)?;
+        }
+        page.write_literal("}");
+        Ok(())
+    }
+
+    fn selected_services<'v>(
+        &self,
+        view: &'v View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<BTreeMap<&'v str, DistinctTags<'v>>, LookupError> {
+        let may_hide = !may_see_whole_catalog(guard);
+        let begins_with_hosts = self.selection.depends_on_hosts() && !may_hide;
+        if begins_with_hosts {
+            page.check_row_count(view.node_count()?)?;
+        }
         let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
         // The instances of a host follow each other, so each host is looked up once.
         let mut last_host: Option<&str> = None;
         let mut is_host_selected = false;
-        view.each_service(|node, row| {
-            let is_visible = services.contains_key(row.value.name) || guard.may_see_service(row.value.name);
-            if !is_visible {
+        let mut add = |node: &'v str, row: Row<Service<'v>>| {
+            if may_hide && !services.contains_key(row.value.name) && !guard.may_see_service(row.value.name) {
                 return Ok(());
             }
             if last_host != Some(node) {
@@ -219,16 +249,15 @@ impl CatalogLookup {
                 services.entry(row.value.name).or_default().add(row.value.tags.unwrap_or_default());
             }
             Ok::<(), LookupError>(())
-        })?;
-        page.write_literal("{");
-        for (name, tags) in &services {
-            let write = |out: &mut Vec<u8>| {
-                write_comma_separated(out, &tags.in_order, |out, tag| write_string(out, tag.as_bytes()))
-            };
-            page.write_element(Some(name), None, write)?;
+        };
+        if begins_with_hosts {
+            for host in view.nodes()?.iter().filter(|row| self.selection.matches_node(&row.value)) {
+                view.services_of_node(host.value.name)?.into_iter().try_for_each(|row| add(host.value.name, row))?;
+            }
+        } else {
+            view.each_service(add)?;
         }
-        page.write_literal("}");
-        Ok(())
+        Ok(services)
     }
 
     /// Returns whether the filter accepts this instance.
@@ -258,9 +287,9 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        let instances = sorted_instances(view, name, self.selection.near.as_ref(), page.rows_max())?;
+        let instances = self.shown_instances(name, view, guard, page)?;
         page.write_literal("[");
-        for instance in instances.iter().filter(|instance| self.shows_instance(guard, instance)) {
+        for instance in &instances {
             page.write_element(None, self.filter.as_ref(), |out| {
                 json::write_instance(out, instance, &self.datacenter)
             })?;
@@ -295,25 +324,20 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        let near = self.selection.near.as_ref();
-        let rows_max = page.rows_max();
+        let instances = self.shown_instances(name, view, guard, page)?;
         page.write_literal("[");
         if only_passing {
-            select_usable(view, name, near, rows_max, usize::MAX, |instance, checks| {
+            select_usable(view, &instances, usize::MAX, |instance, checks| {
                 let bytes_before = page.written_bytes();
-                if self.shows_instance(guard, instance)
-                    && checks.iter().all(|check| check.value.status == CheckStatus::Passing)
-                {
+                if checks.iter().all(|check| check.value.status == CheckStatus::Passing) {
                     self.write_instance(view, instance, &shown_checks(guard, checks), with_state, page)?;
                 }
                 // The filter may have rejected the instance.
                 Ok(page.written_bytes() > bytes_before)
             })?;
         } else {
-            for_each_with_checks(view, name, near, rows_max, |instance, checks| {
-                if self.shows_instance(guard, instance) {
-                    self.write_instance(view, instance, &shown_checks(guard, checks), with_state, page)?;
-                }
+            for_each_with_checks(view, &instances, |instance, checks| {
+                self.write_instance(view, instance, &shown_checks(guard, checks), with_state, page)?;
                 Ok(ControlFlow::Continue(()))
             })?;
         }
@@ -321,8 +345,17 @@ impl CatalogLookup {
         Ok(())
     }
 
-    fn shows_instance(&self, guard: &AclGuard, instance: &Instance<'_>) -> bool {
-        guard.may_see_instance(instance) && self.selection.matches(instance)
+    /// Returns the selected instances of a service that the client may see.
+    fn shown_instances<'v>(
+        &self,
+        name: &str,
+        view: &'v View,
+        guard: &AclGuard,
+        page: &ResponseWriter,
+    ) -> Result<Vec<Instance<'v>>, LookupError> {
+        let mut instances = sorted_instances(view, name, self.selection.near.as_ref(), page.rows_max())?;
+        instances.retain(|instance| guard.may_see_instance(instance) && self.selection.matches(instance));
+        Ok(instances)
     }
 
     fn write_checks_of_service(
@@ -374,18 +407,25 @@ impl CatalogLookup {
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         page.check_row_count(view.check_count()?)?;
-        let mut checks = view.checks()?;
-        if let Some(near) = &self.selection.near {
-            near.arrange(&mut checks, |row| (row.value.node, ""));
-        }
+        // The guard needs the checks in other states only until it has hidden one.
+        let may_hide = !may_see_whole_catalog(guard);
+        let mut checks =
+            view.checks_by_status(|status| is_wanted(status) || (may_hide && !guard.has_filtered_results()))?;
         page.write_literal("[");
-        for check in &checks {
-            if guard.may_see_check(&check.value)
-                && is_wanted(check.value.status)
-                && self.selects_host(view, guard, check.value.node)?
-            {
-                self.write_checks(std::slice::from_ref(check), view, guard, page)?;
+        let mut write = |check: Row<Check<'_>>| {
+            let is_visible = !may_hide || guard.may_see_check(&check.value);
+            if is_visible && is_wanted(check.value.status) && self.selects_host(view, guard, check.value.node)? {
+                self.write_check(&check, view, guard, page)?;
             }
+            Ok::<(), LookupError>(())
+        };
+        match &self.selection.near {
+            Some(near) => {
+                let mut checks = checks.collect::<Result<Vec<_>, _>>()?;
+                near.arrange(&mut checks, |row| (row.value.node, ""));
+                checks.into_iter().try_for_each(write)?;
+            }
+            None => checks.try_for_each(|check| write(check?))?,
         }
         page.write_literal("]");
         Ok(())
@@ -398,14 +438,36 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
-            page.write_element(None, self.filter.as_ref(), |out| {
-                json::write_check(out, &shown_check(guard, check), UnsetTagsFormat::Empty, |host| {
-                    json::is_checked_host(view, host)
-                })
-            })?;
+        let mut visible = checks.iter().filter(|check| guard.may_see_check(&check.value));
+        visible.try_for_each(|check| self.write_check(check, view, guard, page))
+    }
+
+    /// Writes a check that the client may see, unless the filter rejects it.
+    fn write_check(
+        &self,
+        row: &Row<Check<'_>>,
+        view: &View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        let check = &row.value;
+        // Not the output, which the filter must see as the client does.
+        let texts = [
+            ("Node", check.node),
+            ("CheckID", check.id),
+            ("Name", check.name),
+            ("Status", check.status.api_name()),
+            ("ServiceID", check.service_id),
+            ("ServiceName", check.service_name),
+        ];
+        if self.filter_rules_out(&texts) {
+            return Ok(());
         }
-        Ok(())
+        page.write_element(None, self.filter.as_ref(), |out| {
+            json::write_check(out, &shown_check(guard, row), UnsetTagsFormat::Empty, |host| {
+                json::is_checked_host(view, host)
+            })
+        })
     }
 
     /// Returns whether the selection contains the host with this name.

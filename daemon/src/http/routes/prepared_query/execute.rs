@@ -8,7 +8,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::protocol::query::quoted;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::routes::catalog::checks::{select_usable, write_with_checks};
+use crate::http::routes::catalog::checks::{select_usable, sorted_instances, write_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::service_index;
 use crate::http::routes::catalog::selection::client_location;
@@ -144,17 +144,16 @@ impl Lookup for ResolvedQuery {
         page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
         page.write_literal(",\"Nodes\":[");
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let near = Some(&self.near);
+        let instances = sorted_instances(view, &service.service, Some(&self.near), page.rows_max())?;
         // The callback writes each instance that it selects.
-        let has_only_drained =
-            select_usable(view, &service.service, near, page.rows_max(), limit, |instance, checks| {
-                let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
-                if is_selected {
-                    let shown = shown_checks(guard, checks);
-                    page.write_element(None, None, |out| write_with_checks(out, instance, &shown, &self.datacenter))?;
-                }
-                Ok(is_selected)
-            })?;
+        let has_only_drained = select_usable(view, &instances, limit, |instance, checks| {
+            let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
+            if is_selected {
+                let shown = shown_checks(guard, checks);
+                page.write_element(None, None, |out| write_with_checks(out, instance, &shown, &self.datacenter))?;
+            }
+            Ok(is_selected)
+        })?;
         page.has_only_drained = has_only_drained;
         page.write_literal("],\"DNS\":{\"TTL\":");
         page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;
