@@ -1,5 +1,6 @@
 //! konsuld runs one node from its start to its end.
 
+use konsul_replication::clock::ticks;
 use konsul_replication::storage;
 use konsul_replication::telemetry::{self, trace};
 use konsuld::config::{Args, LoadedConfig, RequestedOutput};
@@ -45,6 +46,7 @@ fn main() -> ExitCode {
     if !args.runs_node() {
         return run_without_node(&args);
     }
+    ticks::start();
     let (raft, http) = match (build_runtime("raft"), build_runtime("http")) {
         (Ok(raft), Ok(http)) => (raft, http),
         (Err(error), _) | (_, Err(error)) => return report_failure(&error, EXIT_FAILED),

@@ -5,6 +5,7 @@
 pub mod leader;
 pub mod rate;
 pub mod slots;
+pub mod ticks;
 
 use konsul_api::time::millis;
 use rustix::time::{ClockId, clock_gettime};

@@ -13,6 +13,7 @@ use crate::metrics::{ClusterMetrics, JoinMetric};
 use konsul_api::sync::lock;
 use konsul_api::token::TokenId;
 use konsul_replication::clock::Clock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, DuplicateProcess, ProposeError};
 use konsul_replication::tls::is_node_name;
 use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
@@ -294,7 +295,7 @@ impl Audit {
                     }
                 }
                 // Also wakes up without a new event, to log the sums.
-                () = tokio::time::sleep(WRITE_INTERVAL) => {}
+                () = next_tick(WRITE_INTERVAL) => {}
                 () = stop.cancelled() => break,
             }
             self.summarize_suppressed();

@@ -5,9 +5,11 @@
 
 use super::discovery::Discovery;
 use super::local_address;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::Consensus;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// How often this node checks whether it hears a leader.
@@ -19,20 +21,20 @@ pub async fn run(consensus: Consensus, discovery: Discovery, listen: SocketAddr,
         let Some(pause) = stop.run_until_cancelled(search_if_leaderless(&consensus, &discovery, listen)).await else {
             return;
         };
-        stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+        stop.run_until_cancelled(pause).await;
     }
 }
 
 /// Checks once, and searches if there is no leader. Returns the pause before the next check.
-async fn search_if_leaderless(consensus: &Consensus, discovery: &Discovery, listen: SocketAddr) -> Duration {
+async fn search_if_leaderless(consensus: &Consensus, discovery: &Discovery, listen: SocketAddr) -> Sleep {
     if !consensus.announcer().is_leaderless() {
-        return POLL_INTERVAL;
+        return next_tick(POLL_INTERVAL);
     }
     let points = discovery.find_contact_points().await;
     let mut addresses: Vec<String> = points.into_iter().map(|point| point.address).collect();
     addresses.retain(|address| !is_own_address(address, listen));
     consensus.announcer().announce_at_addresses(&addresses).await;
-    discovery.next_pause()
+    sleep(discovery.next_pause())
 }
 
 fn is_own_address(address: &str, listen: SocketAddr) -> bool {

@@ -1,6 +1,7 @@
 //! The leader advances the replacement of the cluster's CA. Each round makes at most one step.
 
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::telemetry::chain;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
             );
         }
         last_error = failed;
-        stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
+        stop.run_until_cancelled(next_tick(POLL_INTERVAL)).await;
     }
 }
 

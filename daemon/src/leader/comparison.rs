@@ -3,6 +3,7 @@
 
 use super::LeaderDeps;
 use crate::audit::{Event, Outcome, event};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{CompareError, ComparisonResult};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ impl StateComparisonTask {
             tokio::select! {
                 // The sender lives as long as this node's consensus.
                 _ = self.latest_comparison.changed() => self.record_mismatch_in_audit(),
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = next_tick(POLL_INTERVAL) => {}
             }
         }
     }

@@ -3,9 +3,11 @@
 use super::LeaderDeps;
 use crate::checks::{RunningExternalChecks, checked_hosts};
 use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::telemetry::chain;
 use konsul_state::{CatalogTable, HostRows, Index, StateError, View};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +36,8 @@ pub(super) async fn run(deps: LeaderDeps, clock: LeaderClock, stop: Cancellation
             } else if let Err(error) = follow_catalog(&deps, &mut scan, &mut running).await {
                 tracing::warn!(error, "the checks of external hosts were not read; the leader tries again");
             }
-            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() * PAUSE_TO_SCAN_TIME_RATIO)).await;
+            let earliest = Instant::now() + begun.elapsed() * PAUSE_TO_SCAN_TIME_RATIO;
+            tokio::time::sleep_until(next_tick(POLL_INTERVAL).deadline().max(earliest)).await;
         }
     };
     stop.run_until_cancelled(follow).await;

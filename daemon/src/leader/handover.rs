@@ -2,8 +2,10 @@
 //!
 //! This is no duty of a term, because a leader without a vote never begins one.
 
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, LeaderFault, Role};
 use std::time::Duration;
+use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two checks.
@@ -15,22 +17,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// resets that pause.
 pub(super) async fn run(consensus: &Consensus, stop: &CancellationToken) {
     let mut changes = consensus.leadership_changes();
-    let mut pause = POLL_INTERVAL;
+    let mut pause = next_tick(POLL_INTERVAL);
     loop {
         let is_leader = consensus.status().role == Role::Leader;
         pause = tokio::select! {
             () = stop.cancelled() => return,
-            _ = changes.changed() => POLL_INTERVAL,
-            () = tokio::time::sleep(pause), if is_leader => hand_over_if_faulty(consensus).await,
+            _ = changes.changed() => sleep(POLL_INTERVAL),
+            () = pause, if is_leader => hand_over_if_faulty(consensus).await,
         };
     }
 }
 
 /// Transfers leadership if this leader has a fault, and logs the result. Returns the pause before the next check.
-async fn hand_over_if_faulty(consensus: &Consensus) -> Duration {
+async fn hand_over_if_faulty(consensus: &Consensus) -> Sleep {
     // This leader works, or no other one is better.
     let Some((fault, transferred)) = Box::pin(consensus.membership().step_down_if_faulty()).await else {
-        return POLL_INTERVAL;
+        return next_tick(POLL_INTERVAL);
     };
     let (fault, better) = match fault {
         LeaderFault::NoVote => ("this node is a learner", "a vote"),
@@ -43,12 +45,12 @@ async fn hand_over_if_faulty(consensus: &Consensus) -> Duration {
         Ok(to) => {
             let to = to.info.name;
             tracing::warn!(to, "{fault}: leadership was transferred to a member with {better}");
-            POLL_INTERVAL
+            sleep(POLL_INTERVAL)
         }
         Err(error) => {
             tracing::warn!(%error, "{fault}, but leadership was not transferred to a member with {better}; the leader \
                                     tries again");
-            RETRY_DELAY
+            sleep(RETRY_DELAY)
         }
     }
 }

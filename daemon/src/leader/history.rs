@@ -1,6 +1,7 @@
 //! The leader empties the history of keys while the cluster has no space for new data. Otherwise a deletion would only move values there.
 //! If only its own disk is full, it transfers leadership instead.
 
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::Consensus;
 use konsul_replication::telemetry::chain;
 use konsul_state::{ForgetHistory, StateError};
@@ -12,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+    while stop.run_until_cancelled(next_tick(POLL_INTERVAL)).await.is_some() {
         if !consensus.member_disks().cluster_lacks_space().await {
             continue;
         }

@@ -9,6 +9,7 @@ use super::{LeaderDeps, Report, ServerReport};
 use crate::cluster::catalog_address::DesiredCatalogAddress;
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_api::text_formats::check::UNREACHABLE_OUTPUT;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, Consistency, node_uuid};
 use konsul_replication::raft_types::NodeInfo;
 use konsul_replication::telemetry::chain;
@@ -19,6 +20,7 @@ use konsul_state::{
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
+use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds: the interval of autopilot.
@@ -36,7 +38,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
         last_error: None,
     };
     while let Some(pause) = stop.run_until_cancelled(duty.run_round()).await {
-        stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+        stop.run_until_cancelled(pause).await;
     }
 }
 
@@ -94,9 +96,9 @@ pub(super) struct DesiredHost {
 
 impl MemberRegistrar {
     /// Updates the catalog. Returns the pause before the next round.
-    async fn run_round(&mut self) -> Duration {
+    async fn run_round(&mut self) -> Sleep {
         let membership = self.deps.consensus.membership();
-        let Some(report) = membership.fetch_autopilot_report().await else { return STARTUP_POLL_INTERVAL };
+        let Some(report) = membership.fetch_autopilot_report().await else { return sleep(STARTUP_POLL_INTERVAL) };
         let failed = match Report::decode(&report) {
             Ok(report) => self.register(&report).await.err(),
             Err(error) => Some(error.to_string()),
@@ -107,7 +109,7 @@ impl MemberRegistrar {
             tracing::warn!(error, "the members were not written to the catalog; the leader tries again");
         }
         self.last_error = failed;
-        ROUND_INTERVAL
+        next_tick(ROUND_INTERVAL)
     }
 
     /// Writes the rows of the members that differ from the catalog. If the set of members has changed, also removes the former ones.

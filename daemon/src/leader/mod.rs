@@ -35,6 +35,7 @@ use crate::metrics::Metrics;
 use crate::problems::record_datacenter_name;
 use konsul_replication::clock::Clock;
 use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, Role, has_served_version};
 use konsul_replication::tasks::TaskTracker;
 use std::time::Duration;
@@ -146,7 +147,7 @@ async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(POLL_INTERVAL), if is_leader => {}
+            () = next_tick(POLL_INTERVAL), if is_leader => {}
             _ = changes.changed() => {}
         }
     }

@@ -5,6 +5,7 @@ use crate::audit::{Event, Outcome, event};
 use crate::restart::reboot::{self, RebootProgress};
 use crate::restart::restart_lock::{RebootTurn, RestartLockError};
 use konsul_replication::clock::Timestamp;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, View};
 use std::time::Duration;
@@ -22,7 +23,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
             if let Err(error) = end_turn_if_settled(&deps, &mut recovered_since).await {
                 tracing::warn!(error = chain(&error), "the reboot lock was not checked; the leader tries again");
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_tick(POLL_INTERVAL).await;
         }
     };
     stop.run_until_cancelled(watch).await;

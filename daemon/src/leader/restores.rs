@@ -3,11 +3,12 @@
 
 use super::LeaderDeps;
 use crate::audit::{Event, Outcome, event};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{ActiveRestore, Restore, StateError};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +32,7 @@ async fn watch_restores(deps: &LeaderDeps) {
     let mut previous = Observation::Nothing;
     let mut unchanged_since = Instant::now();
     loop {
-        sleep(POLL_INTERVAL).await;
+        next_tick(POLL_INTERVAL).await;
         // A state that cannot be read stops the node.
         let Ok(current) = observe(&deps.consensus) else { continue };
         if current != previous {

@@ -1,6 +1,7 @@
 //! Keeps a copy of what a member needs to contact its cluster. The original is in the log, and this copy is read only if that is damaged.
 
 use crate::cluster::identity::{ClusterCa, ClusterCaError};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::durable::{self, DurableError};
 use konsul_replication::raft::Consensus;
 use konsul_replication::storage::Identity;
@@ -76,7 +77,7 @@ impl MemberFileWriter {
             if is_last {
                 return;
             }
-            stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
+            stop.run_until_cancelled(next_tick(POLL_INTERVAL)).await;
         }
     }
 

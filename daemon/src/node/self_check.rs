@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use konsul_api::number::majority;
 use konsul_api::recover::SurveyReply;
 use konsul_replication::clock::Clock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::peer::Pool;
 use konsul_replication::raft::{Consensus, LocalFault, LocalFaults};
 use konsul_replication::tls::AgentTls;
@@ -16,7 +17,6 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ async fn watch_validity(faults: &LocalFaults, certificates: &CertificateStatus) 
         let invalid = certificates.not_ready_reason().map(|cause| LocalFault { text, cause, prevents_serving: true });
         faults.set(VALIDITY_FAULT, invalid);
         faults.set(CERTIFICATE_FAULT, certificates.renewal_reason().map(renewal_fault));
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
     }
 }
 
@@ -74,7 +74,7 @@ async fn watch_sealing_key(faults: &LocalFaults, certificates: &CertificateStatu
     loop {
         // A new member needs a moment to fetch it, so it has to be missing twice.
         let was_missing = certificates.missing_sealing_key().is_some();
-        sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let cause = if was_missing { certificates.missing_sealing_key() } else { None };
         let text = "lacks the sealing key".to_owned();
         faults.set(SEALING_KEY_FAULT, cause.map(|cause| LocalFault { text, cause, prevents_serving: false }));
@@ -86,7 +86,7 @@ async fn watch_sealing_key(faults: &LocalFaults, certificates: &CertificateStatu
 async fn watch_handshakes(faults: &LocalFaults, certificates: &CertificateStatus, consensus: &Consensus) {
     let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
     loop {
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
         if certificates.not_ready_reason().is_some() {
             // This node's own certificate is invalid, which is a fault of its own and explains every failed handshake.
             faults.set(HANDSHAKE_FAULT, None);
@@ -136,7 +136,7 @@ pub(super) async fn watch_agent_certificate(
         if has_changed && let Some(cause) = cause {
             tracing::warn!(cause, "this host needs new certificate files");
         }
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
     }
 }
 
@@ -180,7 +180,7 @@ async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut c
         if has_changed && is_recent {
             tracing::warn!(cause, "this node {text}");
         }
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
     }
 }
 
@@ -194,7 +194,7 @@ async fn watch_data_dir(faults: &LocalFaults, data_dir: &Path) {
             prevents_serving: true,
         });
         faults.set("data-dir", fault);
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
     }
 }
 
@@ -212,7 +212,7 @@ async fn watch_discarded_writes(faults: &LocalFaults, data_dir: &Path) {
             prevents_serving: false,
         };
         faults.set(DISCARDED_WRITES_FILE, Some(fault));
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
     }
     faults.set(DISCARDED_WRITES_FILE, None);
 }

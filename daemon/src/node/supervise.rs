@@ -4,6 +4,7 @@ use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::origin;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::restart::restart_lock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, Consistency};
 use konsul_replication::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
 use konsul_replication::tasks::TaskTracker;
@@ -192,11 +193,12 @@ async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interva
     loop {
         let mut worst = Duration::ZERO;
         for _ in 0..RUNTIME_LAG_WINDOW.as_millis() / interval.as_millis() {
-            let slept_at = Instant::now();
-            if stop.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
+            let pause = next_tick(interval);
+            let due = pause.deadline();
+            if stop.run_until_cancelled(pause).await.is_none() {
                 return;
             }
-            worst = worst.max(slept_at.elapsed().saturating_sub(interval));
+            worst = worst.max(due.elapsed());
             gauge.set(worst.max(previous_worst).as_secs_f64());
         }
         previous_worst = worst;

@@ -3,12 +3,12 @@
 use crate::backup::{ReportError, decode_or_default, update_record};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::Consensus;
 use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, VERSION_OF_SAFE_DEFAULTS, View, encode_versioned, fields};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 const RECORD_KEY: &[u8] = b"server-settings";
 const RECORD_VERSION: u8 = 1;
@@ -49,7 +49,7 @@ pub(crate) async fn record_shared_settings(consensus: Consensus, in_force: watch
         {
             tracing::debug!(error = chain(&error), "the settings of this node were not recorded; it tries again");
         }
-        sleep(POLL_INTERVAL).await;
+        next_tick(POLL_INTERVAL).await;
     }
 }
 

@@ -9,6 +9,7 @@ use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Problem, ProblemReason, Severity};
 use konsul_api::time::millis;
 use konsul_replication::clock::Clock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned};
@@ -62,7 +63,7 @@ fn describe(since: Option<u64>, counts_at_once: bool, status: &ClusterStatus) ->
 pub(crate) async fn record_two_voters(consensus: Consensus, clock: Clock) {
     let mut two_since: Option<Instant> = None;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        next_tick(POLL_INTERVAL).await;
         let voters = consensus.status().members.iter().filter(|member| member.is_voter).count();
         two_since = if voters == 2 { two_since.or_else(|| Some(Instant::now())) } else { None };
         let two_voters_for = two_since.map(|since| since.elapsed());

@@ -135,6 +135,8 @@ impl<S: Stream<Item = AppendEntriesRequest> + Unpin> CommitCoalescer<S> {
         let mut request = self.requests.next().await?;
         if request.entries.is_empty() {
             tokio::select! {
+                // The stream of a heartbeat has ended by now, so it starts no timer.
+                biased;
                 // The response to this request also answers the one before.
                 next = self.requests.next() => request = next.unwrap_or(request),
                 () = self.pool.until_commit_index_awaited() => {}

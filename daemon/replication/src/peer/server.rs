@@ -19,6 +19,7 @@ use super::stream::{
     AgentConnection, FramedConnection, IncomingConnection, Joiner, MaybeTlsStream, Transport, set_socket_options,
 };
 use crate::clock::slots::{ClientSlot, ClientSlots};
+use crate::clock::ticks::next_tick;
 use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
 use crate::tls::{PeerTls, TrustedByName};
@@ -32,7 +33,7 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
@@ -143,14 +144,14 @@ pub async fn serve<H: PeerHandler>(
     let handshakes = ClientSlots::new(limits.connections_max, HANDSHAKES_PER_ADDRESS_MAX);
     let agents = ClientSlots::new(AGENT_HANDSHAKES_MAX, AGENT_HANDSHAKES_PER_ADDRESS_MAX);
     let served = ServedConnections::default();
-    let mut poll = interval(REMOVED_NODE_POLL_INTERVAL);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poll = std::pin::pin!(next_tick(REMOVED_NODE_POLL_INTERVAL));
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
             accepted = listener.accept() => accepted,
-            _ = poll.tick() => {
+            () = &mut poll => {
+                poll.set(next_tick(REMOVED_NODE_POLL_INTERVAL));
                 disconnect_removed_nodes(handler.as_ref(), &served);
                 continue;
             }

@@ -9,6 +9,7 @@
 
 use super::messages::{IsFenced, Request};
 use super::replica::Replica;
+use crate::clock::ticks::next_tick;
 use crate::peer::DiskState;
 use crate::raft_types::{AppendResponse, LeaderId, LogId, Membership, TypeConfig};
 use crate::storage::position_of;
@@ -112,14 +113,14 @@ impl DiskRollbackMonitor {
     /// Handles rolled-back members at each tick, until the node stops. A leader also sends the disk states that it knows to the other
     /// members whenever they change.
     async fn run_disk_state_reports(self) {
-        let mut tick = tokio::time::interval(REPORT_INTERVAL);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut pause = tokio::time::sleep(Duration::ZERO);
         let mut reported = DiskStatesByNode::new();
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                _ = tick.tick() => {}
+                () = pause => {}
             }
+            pause = next_tick(REPORT_INTERVAL);
             let metrics = self.replica.raft.metrics().borrow_watched().clone();
             self.mark_indispensable_voters(metrics.membership_config.membership());
             let leads = metrics.state == ServerState::Leader;

@@ -14,6 +14,7 @@ use super::secret_sealer::SecretSealer;
 use super::validity::{CA_WARNING_PERIOD_MS, issued_expiry};
 use crate::cluster::ca::{self, CaError, CaRecord, RotationStage, SealingKeyId};
 use crate::metrics::{CertificateExpiry, CertificateMetric, IdentityMetrics};
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::Peer;
 use konsul_replication::storage::Identity;
 use konsul_replication::telemetry::{chain, events};
@@ -112,7 +113,7 @@ impl CertificateRenewer {
         while !stop.is_cancelled() {
             let pause = if start.elapsed() < STARTUP_FAST_POLL_PERIOD { POLL_INTERVAL_MIN } else { usual_interval };
             stop.run_until_cancelled(self.poll()).await;
-            stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+            stop.run_until_cancelled(next_tick(pause)).await;
         }
     }
 

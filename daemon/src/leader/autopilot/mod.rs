@@ -14,6 +14,7 @@ use super::LeaderDeps;
 use crate::cluster::replaced_servers::ReplacedServers;
 use inputs::HealthTracker;
 use konsul_replication::clock::leader::LeaderClock;
+use konsul_replication::clock::ticks::next_tick;
 use konsul_replication::raft::AutopilotConfig;
 use konsul_state::StateError;
 use plan::Plan;
@@ -24,15 +25,15 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, term: u64, clock: LeaderClock, stop: CancellationToken) {
-    let mut tick = tokio::time::interval(ROUND_INTERVAL);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut pause = tokio::time::sleep(Duration::ZERO);
     let mut duty =
         Autopilot { tracker: HealthTracker::new(clock.now()), deps, term, clock, last_plan: Plan::default() };
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            _ = tick.tick() => {}
+            () = pause => {}
         }
+        pause = next_tick(ROUND_INTERVAL);
         if let Err(error) = duty.run_round().await {
             tracing::warn!(%error, "autopilot cannot read the state; it tries again");
         }

@@ -19,6 +19,7 @@ use super::member_requests::RequestingMember;
 use super::membership::{Change, ChangeError, Membership};
 use super::messages::{MembershipStatus, PeerRefusal, PeerResponse, PeerResult, ProcessRunId, Request};
 use super::replica::{Peer, Replica};
+use crate::clock::ticks::next_tick;
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, RefusedCode};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
@@ -96,7 +97,7 @@ impl Announcer {
         let mut cluster_changes = self.replica.watches().subscribe_cluster();
         let mut backoff = ANNOUNCE_BACKOFF_MIN;
         loop {
-            let wait = match self.reason_to_announce() {
+            let pause = match self.reason_to_announce() {
                 Some(reason) => {
                     self.announce_to_all(reason).await;
                     if reason != AnnounceReason::Leaving {
@@ -106,16 +107,16 @@ impl Announcer {
                     let backoff_max =
                         if reason == AnnounceReason::Leaving { LEAVING_BACKOFF_MAX } else { ANNOUNCE_BACKOFF_MAX };
                     backoff = (backoff * 2).min(backoff_max);
-                    jittered
+                    tokio::time::sleep(jittered)
                 }
                 None => {
                     backoff = ANNOUNCE_BACKOFF_MIN;
-                    POLL_INTERVAL
+                    next_tick(POLL_INTERVAL)
                 }
             };
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                () = tokio::time::sleep(wait) => {}
+                () = pause => {}
                 // The change may be the retirement of this node, so the next announcement is sent without a long pause.
                 _ = cluster_changes.changed() => backoff = ANNOUNCE_BACKOFF_MIN,
             }

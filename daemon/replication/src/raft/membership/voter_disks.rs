@@ -5,6 +5,7 @@ use super::super::messages::{
 };
 use super::super::replica::{MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
 
+use crate::clock::ticks::next_tick;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
 use std::collections::BTreeMap;
@@ -166,7 +167,7 @@ impl MemberDiskMonitor {
     pub(in crate::raft) async fn watch_space_elsewhere(self) {
         let look = async {
             loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                next_tick(POLL_INTERVAL).await;
                 let is_elsewhere = self.replica.space.is_short_of_space() && !self.cluster_lacks_space().await;
                 self.has_space_elsewhere.store(is_elsewhere, Ordering::Relaxed);
             }

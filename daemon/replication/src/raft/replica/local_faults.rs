@@ -5,11 +5,12 @@
 //! outpaced unless it leads and no other server works. `runbooks/local-fault.md` lists the faults.
 
 use super::super::messages::{LocalFault, LocalFaultsBySubject};
+use crate::clock::ticks::next_tick;
 use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The subject of the fault that the requests of a follower do not reach its leader.
@@ -52,7 +53,7 @@ impl LocalFaults {
                 }
             }
             self.set(&subject, None);
-            sleep(THREAD_PROBE_INTERVAL).await;
+            next_tick(THREAD_PROBE_INTERVAL).await;
         }
     }
 

@@ -3,6 +3,7 @@
 use super::super::proposer::Proposer;
 use super::super::replica::{LogPositions, OwnVoterRole, Replica, Role, role_of};
 use super::pace;
+use crate::clock::ticks::next_tick;
 use crate::metrics::{Election, RoleMetric};
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{LogId, TypeConfig};
@@ -14,6 +15,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ReadPolicy, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Sleep, sleep};
 
 /// The pause before the state is read again after a change, because openraft announces a change before all of it is visible. A leader
 /// without a lease checks at the same interval whether a quorum has acknowledged it.
@@ -81,7 +83,7 @@ impl CoreObserver {
                     .pool
                     .update_members(now.membership_config.membership().nodes().map(|(id, info)| (*id, info)));
             }
-            let pause = if was_announced { REREAD_DELAY } else { self.poll_delay(now.state) };
+            let pause = if was_announced { sleep(REREAD_DELAY) } else { self.next_poll(&now) };
             was_announced = tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 announcement = until_announcement(&mut server_metrics, &mut last_announcement) => {
@@ -89,7 +91,7 @@ impl CoreObserver {
                     has_core_ended = announcement.is_err();
                     true
                 }
-                () = tokio::time::sleep(pause) => false,
+                () = pause => false,
             };
         }
     }
@@ -130,12 +132,15 @@ impl CoreObserver {
     }
 
     /// Returns the pause until the state is read again. The task is not woken by each step of the core, because each write causes several.
-    fn poll_delay(&self, state: ServerState) -> Duration {
-        match state {
-            ServerState::Leader if self.replica.leadership.has_lease() => self.replica.settings.lease / POLLS_PER_LEASE,
-            ServerState::Leader => REREAD_DELAY,
+    fn next_poll(&self, now: &RaftMetrics<TypeConfig>) -> Sleep {
+        let is_only_member = now.membership_config.membership().nodes().count() == 1;
+        match now.state {
+            ServerState::Leader if !self.replica.leadership.has_lease() => sleep(REREAD_DELAY),
+            // Its lease needs no acknowledgements.
+            ServerState::Leader if is_only_member => next_tick(IDLE_POLL_INTERVAL),
+            ServerState::Leader => sleep(self.replica.settings.lease / POLLS_PER_LEASE),
             ServerState::Learner | ServerState::Follower | ServerState::Candidate | ServerState::Shutdown => {
-                IDLE_POLL_INTERVAL
+                next_tick(IDLE_POLL_INTERVAL)
             }
         }
     }
@@ -198,7 +203,7 @@ impl CoreObserver {
                 self.replica.leadership.confirm_term(term);
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            sleep(Duration::from_millis(2)).await;
         }
     }
 }

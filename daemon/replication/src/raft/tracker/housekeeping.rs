@@ -2,6 +2,7 @@
 
 use super::super::replica::Replica;
 use super::gauges::Gauges;
+use crate::clock::ticks::next_tick;
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::TypeConfig;
 use crate::storage::StorageUsage;
@@ -30,14 +31,15 @@ impl Housekeeper {
     /// Does the periodic work of the node: measures the space, sets the gauges, starts snapshots, purges the log and syncs the state. Ends
     /// when the node stops, or fails the node if its state may be damaged.
     pub(super) async fn run(self) {
-        let mut tick = tokio::time::interval(HOUSEKEEPING_INTERVAL);
+        let mut pause = tokio::time::sleep(Duration::ZERO);
         let mut rounds = 0u64;
         let mut lacked_quorum_last_round = false;
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                _ = tick.tick() => {}
+                () = pause => {}
             }
+            pause = next_tick(HOUSEKEEPING_INTERVAL);
             rounds += 1;
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
             let lacks_quorum = self.replica.leads_without_quorum();

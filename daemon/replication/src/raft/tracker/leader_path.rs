@@ -9,23 +9,22 @@ use super::super::forward::FORWARD_TIMEOUT;
 use super::super::messages::{LocalFault, Request};
 use super::super::reachability::{padded_probe, unreachable_reason};
 use super::super::replica::{LEADER_PATH, LEADER_PATH_FAILURE_TIME, Peer, Replica};
+use crate::clock::ticks::next_tick;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Probes each leader in turn until the node stops. The fault is cleared when the leader changes or is lost: a new leader has another path,
 /// and a node without a leader is not ready anyway.
 pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
-    let mut tick = tokio::time::interval(PROBE_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let rounds = async {
         loop {
-            tick.tick().await;
+            next_tick(PROBE_INTERVAL).await;
             if let Some(leader) = other_leader(&replica) {
-                probe_while_leading(&replica, &leader, &mut tick).await;
+                probe_while_leading(&replica, &leader).await;
                 report(&replica, &leader, None);
             }
         }
@@ -34,10 +33,11 @@ pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
 }
 
 /// Probes this leader for as long as it leads. Reports a fault once the probes have failed for [`LEADER_PATH_FAILURE_TIME`] in a row.
-async fn probe_while_leading(replica: &Replica, leader: &Peer, tick: &mut tokio::time::Interval) {
+async fn probe_while_leading(replica: &Replica, leader: &Peer) {
     let mut failed_for = Duration::ZERO;
     while other_leader(replica).is_some_and(|now| now.id == leader.id) {
         let began = Instant::now();
+        let pause = next_tick(PROBE_INTERVAL);
         let is_padded = !failed_for.is_zero();
         let failure = tokio::select! {
             response = probe(replica, leader, is_padded) => response.err(),
@@ -47,7 +47,7 @@ async fn probe_while_leading(replica: &Replica, leader: &Peer, tick: &mut tokio:
         failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
         let lasting_failure = if failed_for >= LEADER_PATH_FAILURE_TIME { failure } else { None };
         report(replica, leader, lasting_failure);
-        tick.tick().await;
+        pause.await;
     }
 }
 

@@ -4,12 +4,12 @@
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica};
 use crate::clock::Timestamp;
+use crate::clock::ticks::next_tick;
 use crate::peer::HealthProbeConnection;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
 
 /// The interval between two requests to a member, and the time limit for each unless the members are distant.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -17,11 +17,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Collects the reports of the other members until the node stops.
 pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
     let mut probes: BTreeMap<u64, HealthProbeConnection> = BTreeMap::new();
-    let mut tick = tokio::time::interval(PROBE_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let rounds = async {
         loop {
-            tick.tick().await;
+            let pause = next_tick(PROBE_INTERVAL);
             let is_needed = replica.claims_leadership()
                 || replica.progress_meter().oldest_entry_wait(replica.clock.now()) >= PROBE_INTERVAL;
             let peers = if is_needed { replica.other_members() } else { Vec::new() };
@@ -29,6 +27,7 @@ pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
                 peers.into_iter().map(|peer| fetch_report(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
             // Only the connections of this round are kept.
             probes = join_all(requests).await.into_iter().collect();
+            pause.await;
         }
     };
     replica.tasks.stop.run_until_cancelled(rounds).await;
