@@ -592,9 +592,4 @@ impl RestoredState {
             archive.index, self.base_archive, self.segment_count
         )
     }
-
-    /// Returns the keys with this prefix, in the format of `konsulctl kv export`.
-    pub(crate) fn keys(&self, prefix: &str, konsuld: &KonsuldRunner) -> anyhow::Result<Vec<serde_json::Value>> {
-        daemon::run_json(konsuld.archive_command("keys", &self.archive)?.arg(prefix))
-    }
 }

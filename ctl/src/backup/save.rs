@@ -427,12 +427,15 @@ async fn receive_and_verify(
         if recipients.is_empty() { None } else { Some(recipients.encrypt(draft.clone_write_handle()?)?) };
     while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
-        received.write_all(&chunk).context("compute the checksum")?;
         if let Some(copy) = &mut copy {
             copy.write(&chunk)?;
         }
         match &mut encrypting {
-            Some(encrypting) => encrypting.write(&chunk)?,
+            Some(encrypting) => {
+                received.write_all(&chunk).context("compute the checksum")?;
+                encrypting.write(&chunk)?;
+                draft.sync_if_due(chunk.len())?;
+            }
             None => draft.write(&chunk)?,
         }
     }

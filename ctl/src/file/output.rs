@@ -11,6 +11,9 @@ use std::{
 
 /// Only the owner may read backups and exports, because they contain every secret of the cluster.
 const OWNER_ONLY_MODE: u32 = 0o600;
+/// A large file is synced in steps of this size. A server on the same disk cannot flush its log until a step is complete, so a single sync
+/// at the end would delay the writes of its clients by a second or more.
+const BYTES_PER_SYNC: usize = 4 << 20;
 /// Equal to the limit of the kernel.
 const SYMLINK_DEPTH_MAX: usize = 40;
 /// Paths that mean standard output. Opening such a path would create a second file position, and the output would overwrite what other
@@ -120,6 +123,7 @@ pub(crate) struct AtomicFile {
     temp_path: PathBuf,
     path: PathBuf,
     mode: u32,
+    unsynced_bytes: usize,
 }
 
 impl AtomicFile {
@@ -137,7 +141,7 @@ impl AtomicFile {
         let temp_path = path.with_file_name(name);
         let file = create_new(&temp_path).with_context(|| format!("create {}", temp_path.display()))?;
         let mode = fs::metadata(&path).map_or(OWNER_ONLY_MODE, |old| old.permissions().mode() & OWNER_ONLY_MODE);
-        Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode })
+        Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode, unsynced_bytes: 0 })
     }
 
     /// Returns another handle for writing.
@@ -146,7 +150,18 @@ impl AtomicFile {
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.file.write_all(bytes).with_context(|| format!("write {}", self.temp_path.display()))
+        self.file.write_all(bytes).with_context(|| format!("write {}", self.temp_path.display()))?;
+        self.sync_if_due(bytes.len())
+    }
+
+    /// Counts bytes that were written through any handle, and syncs the file after each [`BYTES_PER_SYNC`].
+    pub(crate) fn sync_if_due(&mut self, written_bytes: usize) -> anyhow::Result<()> {
+        self.unsynced_bytes += written_bytes;
+        if self.unsynced_bytes < BYTES_PER_SYNC {
+            return Ok(());
+        }
+        self.unsynced_bytes = 0;
+        self.file.get_ref().sync_data().with_context(|| format!("sync {}", self.temp_path.display()))
     }
 
     /// Flushes all bytes written so far, and returns the temporary path of the file.

@@ -5,6 +5,8 @@ use konsul_api::{number::to_u64, text::hex};
 use ring::digest::{Context, SHA256, digest};
 use std::{fs, io, path::Path};
 
+const CHUNK_BYTES: usize = 128 << 10;
+
 /// Returns the first hex digits of the sum of a text.
 pub(crate) fn short_hash(text: &str, digits: usize) -> String {
     hex(digest(&SHA256, text.as_bytes()).as_ref()).chars().take(digits).collect()
@@ -26,7 +28,8 @@ impl Checksum {
     pub(crate) fn of_file(path: &Path) -> anyhow::Result<Self> {
         let read = || format!("read {}", path.display());
         let mut sum = Self::default();
-        io::copy(&mut fs::File::open(path).with_context(read)?, &mut sum).with_context(read)?;
+        let file = fs::File::open(path).with_context(read)?;
+        io::copy(&mut io::BufReader::with_capacity(CHUNK_BYTES, file), &mut sum).with_context(read)?;
         Ok(sum)
     }
 

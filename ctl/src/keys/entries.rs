@@ -26,6 +26,9 @@ pub(crate) struct ExportedEntry<'a> {
     /// The operation, in the list of writes that `recover rejoin` has discarded.
     #[serde(default, skip_serializing)]
     op: Option<serde_json::Value>,
+    /// In the keys of an archive: whether the key existed only while a session held it.
+    #[serde(default, skip_serializing)]
+    pub(crate) ephemeral: bool,
 }
 
 /// The reason why an entry has no usable key.
@@ -59,7 +62,7 @@ impl<'a> ExportedEntry<'a> {
     pub(crate) fn new(key: &'a [u8], value: &'a str, flags: u64) -> Self {
         let text = std::str::from_utf8(key).ok();
         let key_base64 = if text.is_some() { None } else { Some(Cow::Owned(STANDARD.encode(key))) };
-        Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags, op: None }
+        Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags, ..Self::default() }
     }
 
     pub(crate) fn decode_value(&self) -> Result<Vec<u8>, EntryValueError> {

@@ -5,6 +5,7 @@
 
 pub(crate) mod difference;
 pub(crate) mod journal;
+pub(crate) mod long_list;
 
 use crate::exit::Exit;
 use anyhow::Context as _;
@@ -19,11 +20,13 @@ use std::{
     ffi::OsString,
     fmt,
     io::{self, IsTerminal as _, Write as _},
+    iter,
     os::fd::AsFd as _,
     process::Command,
     sync::OnceLock,
     time::Duration,
 };
+use unicode_width::UnicodeWidthStr as _;
 
 /// Spaces between two columns of a table.
 const COLUMN_GAP: u16 = 2;
@@ -324,6 +327,9 @@ fn render_table(
     rows: impl IntoIterator<Item = Vec<Cell>>,
     layout: TableLayout,
 ) -> String {
+    if layout.width.is_none() && !layout.has_colour {
+        return render_plain_table(header, rows);
+    }
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header);
@@ -348,6 +354,33 @@ fn render_table(
         table.force_no_tty();
     }
     table.trim_fmt()
+}
+
+/// Pads the cells of a table that has neither colours nor a limited width. comfy-table takes several times as long for the same text.
+fn render_plain_table(header: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
+    let escape_row = |row: Vec<Cell>| row.into_iter().map(|cell| escape_single_line(cell.text.as_bytes())).collect();
+    let header: Vec<String> = header.iter().map(|name| (*name).to_owned()).collect();
+    let rows: Vec<Vec<String>> = iter::once(header).chain(rows.into_iter().map(escape_row)).collect();
+    let mut widths = vec![1; rows.iter().map(Vec::len).max().unwrap_or(0)];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.width().max(*width);
+        }
+    }
+    let mut text = String::new();
+    for row in &rows {
+        let line_start = text.len();
+        let mut padding = 0;
+        for (width, cell) in widths.iter().zip(row) {
+            text.extend(iter::repeat_n(' ', padding));
+            text.push_str(cell);
+            padding = width + usize::from(COLUMN_GAP) - cell.width();
+        }
+        text.truncate(line_start + text[line_start..].trim_end().len());
+        text.push('\n');
+    }
+    text.pop();
+    text
 }
 
 fn styled_cell(cell: Cell) -> comfy_table::Cell {
@@ -485,6 +518,17 @@ mod tests {
             "NODE  STATE  RPC\nn1    alive  10.0.0.1:8300\nn2    down   10.0.0.1:8300"
         );
         assert_eq!(render_at_width(Some(20)), "NODE  STATE\nn1    alive\nn2    down");
+    }
+
+    #[test]
+    fn a_table_in_a_pipe_looks_like_one_on_a_wide_terminal() {
+        let rows: [&[&str]; 5] =
+            [&["", "日本語", "x"], &["", "e\u{301}\t😀", ""], &["", "", ""], &["", "short"], &["", " a", "b "]];
+        let [piped, wide] = [None, Some(200)].map(|width| {
+            let rows = rows.map(|row| row.iter().map(Cell::new).collect());
+            render_table(&["", "KEY", "VALUE"], &[], rows, TableLayout { width, has_colour: false, is_wide: false })
+        });
+        assert_eq!(piped, wide);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `kv export` and `kv import`.
+//! `kv export`, `kv import`, and long lists of `kv get`.
 
 use super::{
     run::{assert_code, run, run_with, stderr, stdout},
@@ -40,6 +40,29 @@ fn an_export_can_be_imported_into_another_cluster() {
     assert_eq!(content(&from), content(&to));
     let batches = to.with(|s| s.requests.iter().filter(|r| r.starts_with("PUT /v1/batch")).count());
     assert!((4..=10).contains(&batches), "{batches} batches for 2003 keys");
+}
+
+#[test]
+fn a_long_list_is_printed_as_one_table_or_one_array() {
+    let (server, dir) = set_up();
+    let list = |args: &[&str]| {
+        let output = run(&server, dir.path(), &[&["kv", "get", "--recurse"], args].concat());
+        assert_code(&output, 0);
+        stdout(&output)
+    };
+    assert_eq!([list(&[]), list(&["--json"])], ["KEY  INDEX  FLAGS  VALUE\n", "[]\n"]);
+    let keys: Vec<String> = (0..10_001).map(|n| format!("k/{n:05}")).collect();
+    for key in &keys {
+        server.put(key, b"v");
+    }
+    let table = list(&[]);
+    let first_column: Vec<&str> = table.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(first_column[0] == "KEY" && first_column[1..] == keys);
+    let array = server.with(|s| serde_json::to_string_pretty(&s.entries.values().collect::<Vec<_>>()));
+    assert!(list(&["--json"]) == array.expect("json") + "\n");
+
+    server.with(|s| s.truncates_responses = true);
+    assert_code(&run(&server, dir.path(), &["kv", "get", "--recurse"]), 1);
 }
 
 #[test]

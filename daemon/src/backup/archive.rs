@@ -24,7 +24,10 @@ pub(super) const PREAMBLE_BYTES: usize = 13;
 const SHA256_BYTES: usize = 32;
 /// Far more than a header needs. It bounds the allocation when the length field is damaged.
 pub(super) const HEADER_BYTES_MAX: usize = 1 << 20;
-pub(super) const ZSTD_LEVEL: i32 = 3;
+/// Level 3 takes up to four times as long, and its archives are hardly smaller.
+pub(super) const ZSTD_LEVEL: i32 = 1;
+/// More threads would wait for the one that reads and hashes the records.
+const ZSTD_THREADS: u32 = 2;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The reason why an archive could not be created.
@@ -129,7 +132,10 @@ pub struct CreatedArchive {
 pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<CreatedArchive, CreateError> {
     let (last, membership) = position_of(view)?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
-    let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
+    let mut encoder = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
+    encoder.multithread(ZSTD_THREADS)?;
+    // Each write to the encoder takes locks.
+    let mut stream = BufWriter::with_capacity(zstd::zstd_safe::CCtx::in_size(), encoder);
     let mut record_writer = RecordWriter::default();
     let mut digester = Digester::default();
     let mut record_count = 0;
@@ -140,7 +146,7 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<Create
         record_count += 1;
         Ok::<(), CreateError>(())
     })?;
-    stream.finish()?;
+    stream.into_inner().map_err(io::IntoInnerError::into_error)?.finish()?;
     if let Some(name) = &creator.datacenter {
         out.write_all(&trailer::encode(name)?)?;
     }

@@ -12,9 +12,9 @@ use anyhow::Context as _;
 use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
 use std::{
-    env,
+    env, io,
     path::{Path, PathBuf},
-    process::Command,
+    process::{self, Command},
 };
 
 const KONSULD_BINARY: &str = "konsuld";
@@ -105,18 +105,28 @@ impl KonsuldRunner {
 /// Runs the daemon's binary. Returns its response, or its error message and exit code.
 pub(crate) fn run_json<T: DeserializeOwned>(command: &mut Command) -> anyhow::Result<T> {
     // It is in the same process group, so Ctrl-C ends both.
-    let output = command.output();
-    let program = Path::new(command.get_program()).display();
-    let output = output.map_err(|error| {
-        let text = format!(
-            "run {program}: {error}; this command needs konsuld from the same package: specify it with --konsuld"
-        );
-        precondition_error(text)
-    })?;
+    let output = command.output().map_err(|error| start_error(command, &error))?;
+    check_exit(command, &output)?;
+    serde_json::from_slice(&output.stdout).with_context(|| unexpected_output_message(command))
+}
+
+pub(super) fn start_error(command: &Command, error: &io::Error) -> anyhow::Error {
+    let program = command.get_program().display();
+    precondition_error(format!(
+        "run {program}: {error}; this command needs konsuld from the same package: specify it with --konsuld"
+    ))
+}
+
+pub(super) fn unexpected_output_message(command: &Command) -> String {
+    format!("{} printed unexpected output; is it the same version?", command.get_program().display())
+}
+
+/// Returns the error message and the exit code of the daemon's binary, if it has failed.
+pub(super) fn check_exit(command: &Command, output: &process::Output) -> anyhow::Result<()> {
     if output.status.success() {
-        return serde_json::from_slice(&output.stdout)
-            .with_context(|| format!("{program} printed unexpected output; is it the same version?"));
+        return Ok(());
     }
+    let program = command.get_program().display();
     let message = String::from_utf8_lossy(&output.stderr);
     let message = message.trim().trim_start_matches("konsuld: ").to_owned();
     let exit = match output.status.code() {

@@ -6,5 +6,6 @@ pub(crate) mod consul;
 pub(crate) mod daemon;
 pub(super) mod extra_copy_key;
 pub(crate) mod format;
+pub(crate) mod key_reader;
 pub(super) mod stamp;
 pub(crate) mod unit_environment;

@@ -82,6 +82,14 @@ impl PendingArchive {
         }
     }
 
+    /// Counts bytes that were written through another handle. A temporary file is never synced.
+    pub(crate) fn sync_if_due(&mut self, written_bytes: usize) -> anyhow::Result<()> {
+        match self {
+            Self::File { file, .. } => file.sync_if_due(written_bytes),
+            Self::Stream { .. } | Self::Bucket { .. } => Ok(()),
+        }
+    }
+
     /// Returns the content so far as a readable archive.
     pub(crate) fn open_for_reading(&mut self) -> anyhow::Result<ArchiveFile> {
         match self {

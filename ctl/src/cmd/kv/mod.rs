@@ -16,8 +16,9 @@ use crate::{
     exit::{Exit, usage_error},
     file,
     keys::display::{escape_if_terminal, value_as_table_cell},
+    keys::entries::JsonObjectReader,
     keys::prefix::check_prefix,
-    output,
+    output::{self, Cell, long_list::LongList},
     terminal::prompt::YesArg,
 };
 use anyhow::{Context as _, bail};
@@ -230,17 +231,28 @@ fn not_found_message(key: &Key) -> String {
 
 async fn run_get_tree(prefix: &Key, consistency: ConsistencyArgs, context: &Context) -> anyhow::Result<Exit> {
     check_prefix(prefix)?;
-    let entries: Vec<KvEntry> =
-        context.client.list(consistency.add_to(Path::kv(prefix)).with_flag("recurse", true)).await?;
-    if entries.is_empty() {
+    let path = consistency.add_to(Path::kv(prefix)).with_flag("recurse", true);
+    let mut list = LongList::start(context.output, &["KEY", "INDEX", "FLAGS", "VALUE"])?;
+    let mut objects = JsonObjectReader::default();
+    if let Some(mut response) = get_optional(context, &path).await? {
+        while let Some(chunk) = response.chunk().await? {
+            objects.push(&chunk);
+            while let Some(entry) = objects.next::<KvEntry>().context("read the server's response")? {
+                list.push(&entry, || entry_row(&entry))?;
+            }
+        }
+        objects.check_complete().context("the server's response is incomplete")?;
+    }
+    if objects.count() == 0 {
         note_if_not_normalized(prefix, context);
     }
-    let row = |e: &KvEntry| {
-        output::row(&[&text::escape_single_line(e.name()), &e.modify_index, &e.flags, &value_as_table_cell(&e.value)])
-    };
-    context
-        .output
-        .print_result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
+    list.finish()?;
+    Ok(Exit::Done)
+}
+
+fn entry_row(entry: &KvEntry) -> Vec<Cell> {
+    let key = text::escape_single_line(entry.name());
+    output::row(&[&key, &entry.modify_index, &entry.flags, &value_as_table_cell(&entry.value)])
 }
 
 async fn run_put(put: &PutArgs, context: &Context) -> anyhow::Result<Exit> {

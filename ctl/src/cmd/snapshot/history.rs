@@ -5,23 +5,26 @@ use super::{exact_command::ExactCommand, options::DecryptionKeyArgs, restore::om
 use crate::{
     apply::plan::is_lock,
     backup::{
+        archive::key_reader::{ArchivedKey, KeyReader},
         destination::location::BackupLocation,
-        point_in_time::{PointInTime, RestoreSource},
+        point_in_time::{PointInTime, RestoreSource, RestoredState},
         time_parser::{self, GivenTime},
     },
     client::path::Path,
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, precondition_error, usage_error},
-    keys::{display, entries::ExportedEntry, prefix::check_prefix, writes},
+    keys::{display, prefix::check_prefix, writes},
     output, precondition,
 };
 use anyhow::bail;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64, text::escape_multiline};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use serde::Serialize;
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+};
 
 const WRITE_BACK: &str = "To write exactly these earlier values back";
 const LOCKS_NOTE: &str = "Note: the value of a lock names its holder, and an earlier one would name a former holder. To \
@@ -104,17 +107,19 @@ struct PastKeys {
 }
 
 impl PastKeys {
-    fn from_entries(entries: Vec<Value>, cluster_id: String, exact_command: ExactCommand) -> anyhow::Result<Self> {
-        let mut then =
-            Self { keys: ValuesByKey::new(), session_bound_keys: BTreeSet::new(), cluster_id, exact_command };
-        for entry in entries {
-            let is_ephemeral = entry["ephemeral"] == true;
-            let entry = ExportedEntry::deserialize(&entry)?;
-            let key = entry.name()?.into_owned();
+    fn collect(keys: KeyReader, state: &RestoredState) -> anyhow::Result<Self> {
+        let mut then = Self {
+            keys: ValuesByKey::new(),
+            session_bound_keys: BTreeSet::new(),
+            cluster_id: state.replay.archive.cluster_id.clone(),
+            exact_command: ExactCommand::for_state(state),
+        };
+        for key in keys {
+            let ArchivedKey { name, value_base64, flags, is_ephemeral } = key?;
             if is_ephemeral {
-                then.session_bound_keys.insert(key.clone());
+                then.session_bound_keys.insert(name.clone());
             }
-            then.keys.insert(key, (entry.value.unwrap_or_default().into_owned(), entry.flags));
+            then.keys.insert(name, (value_base64, flags));
         }
         Ok(then)
     }
@@ -126,8 +131,8 @@ fn display_key(key: &[u8]) -> String {
 }
 
 impl PastStateArgs {
-    /// Returns the keys with this prefix at a point in time.
-    async fn keys_at(&self, at: &TimeOrIndexArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
+    /// Builds the state of a point in time.
+    async fn state_at(&self, at: &TimeOrIndexArgs, context: &Context) -> anyhow::Result<RestoredState> {
         if let BackupLocation::Path(path) = &self.destination
             && path.is_file()
         {
@@ -144,13 +149,17 @@ impl PastStateArgs {
         let source = RestoreSource::for_own_cluster(&self.destination, &decryption_key, &konsuld);
         let state = point.build_state(source, context).await?;
         context.output.note(&state.describe());
-        let exact_command = ExactCommand::for_state(&state);
-        PastKeys::from_entries(state.keys(prefix, &konsuld)?, state.replay.archive.cluster_id, exact_command)
+        Ok(state)
+    }
+
+    fn keys_of(&self, state: &RestoredState, prefix: &str) -> anyhow::Result<KeyReader> {
+        KeyReader::start(&state.archive, prefix, &self.konsuld.runner())
     }
 }
 
 pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
-    let mut past = args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
+    let state = args.past_state.state_at(&args.past_state.at, context).await?;
+    let mut past = PastKeys::collect(args.past_state.keys_of(&state, &args.key)?, &state)?;
     if !args.names_prefix() {
         past.keys.retain(|key, _| *key == args.key.as_bytes());
     }
@@ -264,21 +273,85 @@ struct ChangedKey {
 /// Prints the keys that differ between two points in time, and suggests a command for exactly the earlier state.
 pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
     check_prefix(&args.prefix)?;
-    let PastKeys { keys: before, exact_command, .. } =
-        args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?;
-    let later = TimeOrIndexArgs { at: Some(args.and), at_index: None };
-    let after = args.past_state.keys_at(&later, &args.prefix, context).await?.keys;
-    let deleted = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
-    let created_or_changed = after.iter().filter_map(|(key, now)| match before.get(key) {
-        None => Some((key, "created")),
-        Some(then) if then != now => Some((key, "changed")),
-        Some(_) => None,
-    });
-    let mut changes: Vec<(&Vec<u8>, &str)> = deleted.chain(created_or_changed).collect();
-    changes.sort_unstable();
-    exact_command.diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
-    let changes: Vec<ChangedKey> =
-        changes.into_iter().map(|(key, change)| ChangedKey { key: display_key(key), change }).collect();
+    let past = &args.past_state;
+    let before = past.state_at(&past.at, context).await?;
+    let after = past.state_at(&TimeOrIndexArgs { at: Some(args.and), at_index: None }, context).await?;
+    let changes = changed_keys(past.keys_of(&before, &args.prefix)?, past.keys_of(&after, &args.prefix)?)?;
+    ExactCommand::for_state(&before).diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
     let row = |change: &ChangedKey| output::row(&[&change.change, &change.key]);
     context.output.print_result(&changes, || output::table(&["CHANGE", "KEY"], changes.iter().map(row)))
+}
+
+/// Compares two sorted lists of keys while they are read, so that only the changes are in memory.
+fn changed_keys<I: Iterator<Item = anyhow::Result<ArchivedKey>>>(
+    mut before: I,
+    mut after: I,
+) -> anyhow::Result<Vec<ChangedKey>> {
+    let mut changes = Vec::new();
+    let mut record = |key: &ArchivedKey, change| changes.push(ChangedKey { key: display_key(&key.name), change });
+    let mut next_old = before.next().transpose()?;
+    let mut next_new = after.next().transpose()?;
+    while let (Some(old), Some(new)) = (&next_old, &next_new) {
+        let order = old.name.cmp(&new.name);
+        match order {
+            Ordering::Less => record(old, "deleted"),
+            Ordering::Greater => record(new, "created"),
+            Ordering::Equal if old.value_base64 != new.value_base64 || old.flags != new.flags => record(new, "changed"),
+            Ordering::Equal => {}
+        }
+        if order.is_le() {
+            next_old = before.next().transpose()?;
+        }
+        if order.is_ge() {
+            next_new = after.next().transpose()?;
+        }
+    }
+    for old in next_old.map(Ok).into_iter().chain(before) {
+        record(&old?, "deleted");
+    }
+    for new in next_new.map(Ok).into_iter().chain(after) {
+        record(&new?, "created");
+    }
+    Ok(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns keys that are written as a name, a value and flags of one character each. `!` is a failure.
+    fn keys(text: &str) -> impl Iterator<Item = anyhow::Result<ArchivedKey>> {
+        text.split_whitespace().map(|word| {
+            let &[name, value, flags] = word.as_bytes() else { bail!("the reader has failed") };
+            Ok(ArchivedKey {
+                name: vec![name],
+                value_base64: value.to_string(),
+                flags: flags.into(),
+                is_ephemeral: false,
+            })
+        })
+    }
+
+    #[test]
+    fn a_diff_lists_each_change_in_key_order() {
+        for (before, after, expected) in [
+            ("", "", ""),
+            ("ax0 bx0", "ax0 bx0", ""),
+            ("ax0 bx0 cx0", "ay0 bx1 cx0", "a changed, b changed"),
+            ("ax0 cx0 ex0 fx0", "bx0 cx0 dx0", "a deleted, b created, d created, e deleted, f deleted"),
+            ("ax0", "ax0 bx0 cx0", "b created, c created"),
+        ] {
+            let changes = changed_keys(keys(before), keys(after)).expect("changes");
+            let shown: Vec<_> = changes.iter().map(|ChangedKey { key, change }| format!("{key} {change}")).collect();
+            assert_eq!(shown.join(", "), expected);
+        }
+    }
+
+    #[test]
+    fn a_diff_fails_if_either_list_is_incomplete() {
+        for incomplete in ["!", "ax0 !", "ax0 cx0 dx0 !"] {
+            assert!(changed_keys(keys(incomplete), keys("ax0 bx0")).is_err(), "{incomplete}");
+            assert!(changed_keys(keys("ax0 bx0"), keys(incomplete)).is_err(), "{incomplete}");
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     CommandError, CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_NEWER_FORMAT, EXIT_PRECONDITION, command_failure,
-    print_result,
+    print_error, print_result,
 };
 use crate::backup::{
     self, Archive, ArchiveError, ArchiveFault, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
@@ -15,13 +15,16 @@ use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
 use konsul_replication::clock::Clock;
 use konsul_replication::telemetry::chain;
-use konsul_state::StateError;
-use serde_json::{Value, json};
+use konsul_state::{Entry, StateError};
+use serde::Serialize;
 use std::fs::{self, File, OpenOptions};
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
+
+/// The capacity of a pipe.
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn run(work: &OfflineArchiveCommand) -> ExitCode {
     match work {
@@ -38,7 +41,9 @@ pub(super) fn run(work: &OfflineArchiveCommand) -> ExitCode {
             };
             print_result(replay(file, segments, until, *present, later_segments.as_deref(), out))
         }
-        OfflineArchiveCommand::Keys { file, prefix } => print_result(export_keys(file, prefix)),
+        OfflineArchiveCommand::Keys { file, prefix } => {
+            print_keys(file, prefix).map_or_else(print_error, |()| ExitCode::SUCCESS)
+        }
     }
 }
 
@@ -125,36 +130,59 @@ fn replay(
     let mut file = create_new_file(out).map_err(write_failure)?;
     file.write_all(&new_archive.framed_header).map_err(write_failure)?;
     new_archive.content.seek(SeekFrom::Start(0)).map_err(write_failure)?;
-    std::io::copy(&mut new_archive.content, &mut file).map_err(write_failure)?;
+    io::copy(&mut new_archive.content, &mut file).map_err(write_failure)?;
     Ok(ReplayResponse { archive: new_archive.info(), time: rfc3339(point.time_ms), beyond: point.later_entry_count })
 }
 
-fn create_new_file(path: &Path) -> std::io::Result<File> {
+fn create_new_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create_new(true).open(path)
 }
 
-fn export_keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {
+/// An entry in the format of `konsulctl kv export`.
+#[derive(Serialize)]
+struct ExportedEntry<'e> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'e str>,
+    /// The key, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    flags: u64,
+    value: String,
+    /// `konsulctl snapshot get --restore` leaves such an entry out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ephemeral: bool,
+}
+
+impl<'e> ExportedEntry<'e> {
+    fn new(entry: &Entry<'e>, ephemeral_keys: &EphemeralKeys) -> ExportedEntry<'e> {
+        let key = std::str::from_utf8(entry.key).ok();
+        ExportedEntry {
+            key,
+            key_base64: key.is_none().then(|| STANDARD.encode(entry.key)),
+            flags: entry.flags,
+            value: STANDARD.encode(entry.value),
+            ephemeral: ephemeral_keys.contains(entry),
+        }
+    }
+}
+
+/// Prints the entries under a prefix in key order, as a JSON array. Only one of them is in memory at a time.
+fn print_keys(path: &Path, prefix: &str) -> CommandResult<()> {
     let mut archive = open(path)?;
     let scratch = std::env::temp_dir();
     let restored = archive.test_restore(&scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let read_failure = |error: StateError| command_failure("read the keys", &error);
+    let write_failure = |error: io::Error| command_failure("print the keys", &error);
     let view = restored.store().view().map_err(read_failure)?;
-    let ephemeral = EphemeralKeys::find_in(&view).map_err(read_failure)?;
-    let mut entries = Vec::new();
-    view.kv_each(prefix.as_bytes(), |entry| {
-        let value = STANDARD.encode(entry.value);
-        let mut exported = match std::str::from_utf8(entry.key) {
-            Ok(key) => json!({ "key": key, "flags": entry.flags, "value": value }),
-            // `konsulctl kv export` uses the same field for keys that are not UTF-8.
-            Err(_) => json!({ "key_base64": STANDARD.encode(entry.key), "flags": entry.flags, "value": value }),
-        };
-        if ephemeral.contains(&entry) {
-            // `konsulctl snapshot get --restore` leaves it out.
-            exported["ephemeral"] = Value::Bool(true);
-        }
-        entries.push(exported);
-        Ok::<(), StateError>(())
-    })
-    .map_err(read_failure)?;
-    Ok(entries)
+    let ephemeral_keys = EphemeralKeys::find_in(&view).map_err(read_failure)?;
+    let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
+    out.write_all(b"[").map_err(write_failure)?;
+    let mut separator: &[u8] = b"\n";
+    for entry in view.kv_entries_after(prefix.as_bytes(), None).map_err(read_failure)? {
+        let entry = ExportedEntry::new(&entry.map_err(read_failure)?, &ephemeral_keys);
+        out.write_all(separator).map_err(write_failure)?;
+        serde_json::to_writer(&mut out, &entry).map_err(|error| write_failure(error.into()))?;
+        separator = b",\n";
+    }
+    out.write_all(b"\n]\n").and_then(|()| out.flush()).map_err(write_failure)
 }

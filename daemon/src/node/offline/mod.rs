@@ -90,11 +90,13 @@ fn print_result<T: Serialize>(result: CommandResult<T>) -> ExitCode {
                 Err(_) => ExitCode::from(EXIT_FAILED),
             }
         }
-        Err(CommandError { exit_code, message }) => {
-            telemetry::print_before_logging(&message);
-            ExitCode::from(exit_code)
-        }
+        Err(error) => print_error(error),
     }
+}
+
+fn print_error(CommandError { exit_code, message }: CommandError) -> ExitCode {
+    telemetry::print_before_logging(&message);
+    ExitCode::from(exit_code)
 }
 
 /// Inspects the data of the node in this data directory.

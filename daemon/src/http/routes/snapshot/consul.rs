@@ -47,7 +47,7 @@ pub(crate) const ROUTES: &[Route] = &[
 
 /// The number of pieces of a response that wait for a slow client.
 const CHUNKS_WAITING_MAX: usize = 4;
-const CHUNK_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// `GET`: creates and sends a snapshot.
 async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
