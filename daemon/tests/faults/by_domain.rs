@@ -6,7 +6,7 @@ use crate::support::dnsmasq::{self, Dnsmasq};
 use crate::support::konsulctl;
 use crate::support::net::{self, Net};
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, own_address, skip, wait_until};
+use crate::support::{Cluster, Node, Options, own_address, send_without_sudo, skip, wait_until};
 use std::net::SocketAddr;
 use std::process::Command;
 
@@ -99,11 +99,11 @@ fn formed_with(token: &str) -> Cluster {
 }
 
 #[test]
-fn only_a_bootstrap_token_of_an_earlier_release_lets_every_client_administer() {
+fn no_bootstrap_token_lets_every_client_administer_even_one_of_an_earlier_release() {
     let earlier = "konsul-bootstrap-v1.abcdefg2.1.gaytemzugu3doobzmfrggzdfmztwq2lk.fh5r";
-    for (token, status) in [(bootstrap_token(1).as_str(), 403), (earlier, 200)] {
+    for token in [bootstrap_token(1).as_str(), earlier] {
         let cluster = formed_with(token);
-        assert_eq!(crate::support::send_as(&cluster.nodes[0], "", "POST /v1/cluster/join-token", "{}").status, status);
+        assert_eq!(send_without_sudo(&cluster.nodes[0], "POST /v1/cluster/join-token", "{}").status, 403);
         konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token");
     }
 }

@@ -2,12 +2,10 @@
 //! it.
 
 use crate::faults::damage::flip;
-use crate::support::ctl::konsulctl;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Http, Node, Options, wait_until};
+use crate::support::{Cluster, Http, Node, Options, konsulctl, wait_until};
 use konsul_api::audit::AuditRow;
 use konsul_api::cluster::StateComparisonResponse;
-use std::process::Command;
 use std::time::Duration;
 
 const MARKER: &str = "this value will be damaged";
@@ -187,8 +185,7 @@ fn two_members_with_different_digests_are_both_reported_as_disputed() {
     let cluster = start(2, "compare_interval = \"0s\"");
     damage(&cluster.nodes[1]);
     cluster.wait_healthy();
-    let server = format!("http://{}", cluster.nodes[0].http);
-    let output = Command::new(konsulctl()).args(["--server", &server, "cluster", "compare"]).output().unwrap();
+    let output = konsulctl::run(&cluster.nodes[0], "cluster compare");
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("the correct state is unknown") && text.matches("disputed").count() == 2, "{text}");

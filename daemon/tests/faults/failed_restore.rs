@@ -26,7 +26,7 @@ const LARGE_KEYS: usize = 16;
 const POLICIES: usize = 512;
 /// The number of exclusions from the history, of services, and of clients. They are written one at a time.
 const OBJECTS: usize = 12;
-const TOKEN_WARNING: &str = "are valid again. Find them with `konsulctl acl token list`";
+const TOKEN_WARNING: &str = "Find them with `konsulctl acl token list`, and delete them again";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {

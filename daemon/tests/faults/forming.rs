@@ -3,7 +3,7 @@
 use crate::faults::by_domain::bootstrap_token;
 use crate::support::cluster::{Disk, Formation};
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Timing, konsulctl, mount, net, skip, wait_until};
+use crate::support::{Cluster, Node, Options, Timing, konsulctl, mount, net, send_without_sudo, skip, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::collections::BTreeSet;
@@ -163,7 +163,7 @@ fn each_power_cut_while_a_cluster_forms_leaves_exactly_one() {
         }
         cluster.wait_healthy();
         assert_eq!(formed_cluster_ids(&cluster.nodes).len(), 1, "seed {seed}");
-        let refused = crate::support::send_as(&cluster.nodes[0], "", "POST /v1/cluster/join-token", "{}");
+        let refused = send_without_sudo(&cluster.nodes[0], "POST /v1/cluster/join-token", "{}");
         assert_eq!(refused.status, 403, "seed {seed}: every client may administer the cluster");
         println!(
             "seed {seed}: nodes {chosen:03b} were hit {} the election",
