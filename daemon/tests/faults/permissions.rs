@@ -344,17 +344,9 @@ fn a_node_that_was_cut_off_accepts_no_token_that_was_deleted_meanwhile() {
         return skip(&why);
     }
     let cluster = Cluster::prepare(Options { nodes: 3, net: true, ..Options::static_peers() });
-    for node in &cluster.nodes {
-        let socket = cluster.dir.join(format!("{}.sock", node.name));
-        node.replace_in_config("[http]\n", &format!("[http]\nadmin_socket = \"{}\"\n", socket.display()));
-        node.start();
-    }
+    cluster.nodes.iter().for_each(Node::start);
     cluster.wait_healthy();
-    let socket = format!("unix://{}", cluster.dir.join("n1.sock").display());
-    let mut command = std::process::Command::new(crate::support::ctl::konsulctl());
-    let enabled = command.args(["--server", &socket, "acl", "enable"]).output().unwrap();
-    assert!(enabled.status.success(), "{}", String::from_utf8_lossy(&enabled.stderr));
-    let root = String::from_utf8(enabled.stdout).unwrap().trim().to_owned();
+    let root = konsulctl::enable_acl(&cluster.nodes[0], "");
     let guarded = AclCluster { cluster, root };
     guarded.allow_status_reads();
     let (cluster, nodes) = (&guarded.cluster, &guarded.cluster.nodes);

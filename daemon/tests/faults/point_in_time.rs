@@ -132,6 +132,8 @@ fn a_point_in_time_restore_is_correct_or_refused_whatever_happened_to_the_log() 
     cluster.nodes.iter().enumerate().filter(|(at, _)| *at != first).for_each(|(_, node)| node.kill9());
     konsulctl::recover(&cluster, &cluster.nodes[second]);
     cluster.nodes[second].start();
+    // No service manager holds the admin socket here, so the archiver would be refused.
+    wait_until("the node responds", || cluster.nodes[second].status());
     let mut service = follow(second);
     wait_archive(places[second].path(), "/e1");
     write_counters(&cluster.nodes[second], 4 * STEP..5 * STEP, &mut known);
