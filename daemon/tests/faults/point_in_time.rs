@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -366,7 +366,9 @@ fn the_log_archiver_stops_promptly_while_systemd_holds_the_socket_of_a_crashed_n
     wait_archive(destination.path(), "/e0/");
     node.kill9();
     // Connections are accepted, and nobody answers.
-    let socket = TcpListener::bind(node.http).unwrap();
+    let path = node.data_dir.join("admin.sock");
+    std::fs::remove_file(&path).unwrap();
+    let socket = UnixListener::bind(path).unwrap();
     drop(socket.accept().unwrap());
     let requested = socket.accept().unwrap();
     follow.end();
