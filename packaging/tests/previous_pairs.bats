@@ -166,7 +166,7 @@ move_all_and_back() {
   on 3 systemctl kill --kill-whom=main --signal=STOP konsul-failover@sysv
   on 1 konsulctl kv delete konsul/locks/sysv
   # A unit that has stopped keeps the id of its last start.
-  wait_until "the service has stopped or started anew" 60 eval \
+  wait_until "the service has stopped or restarted" 60 eval \
     '! on 3 systemctl is-active --quiet sysv || [[ $(property 3 InvocationID sysv) != "$before" ]]'
   wait_until "a host serves it" 90 eval 'is_in_dns 2 proxy || is_in_dns 3 proxy && [[ -n $(session_of konsul/locks/sysv) ]]'
   if is_in_dns 2 proxy; then move sysv proxy 2; fi

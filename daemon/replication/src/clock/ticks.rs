@@ -19,7 +19,7 @@ pub fn start() {
 }
 
 /// Sleeps until the next tick of this interval, which is the same for all tasks. The ticks keep the interval on average, and each is less
-/// than 64 ms late. The next one may be due at once, so this is no way to let a certain time pass.
+/// than 64 ms late. The next one may be due at once, so use `sleep` to wait for a minimum time.
 pub fn next_tick(interval: Duration) -> Sleep {
     sleep_until(*ORIGIN + Duration::from_millis(tick_after_ms(millis(ORIGIN.elapsed()), millis(interval))))
 }

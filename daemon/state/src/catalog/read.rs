@@ -162,7 +162,7 @@ impl View {
         self.row(CHECKS, &rows::key(&[node, id]))
     }
 
-    /// Returns the checks whose status is wanted, ordered by host and id. Of the others, only the status is decoded.
+    /// Returns the checks whose status is wanted, ordered by host and id. For other checks, it decodes only the status.
     pub fn checks_by_status(
         &self,
         is_wanted: impl Fn(CheckStatus) -> bool,
