@@ -47,6 +47,8 @@ const VIEWS = {
 const PARENTS = { instance: 'services', edit: 'keys', delete: 'keys', changes: 'keys', tokens: 'access' };
 
 let current = new AbortController();
+/** @type {View | null} */
+let currentView = null;
 let isFirst = true;
 let answer = '';
 /** @type {string[]} The datacenter of this node, and then the linked ones. */
@@ -122,6 +124,7 @@ function open() {
     },
     fail: (error) => view.show(failure(error)),
   };
+  currentView = view;
   Promise.resolve()
     .then(() => (session.ending ? tokenEnded(view) : VIEWS[own](view, name)))
     .catch((error) => signal.aborted || view.fail(error));
@@ -208,9 +211,10 @@ addEventListener('hashchange', () => {
   open();
 });
 addEventListener('outage', showOutage);
+// The view is only refreshed, because the visitor may be typing.
 addEventListener('identity', () => {
   showIdentity().catch(ignore);
-  open();
+  currentView?.again();
 });
 // Nothing that the previous token has read stays on the screen.
 addEventListener('token', () => {
@@ -218,6 +222,7 @@ addEventListener('token', () => {
   find('.you').replaceChildren();
   coverAllBut('');
   unsay();
+  open();
 });
 showIdentity().catch(ignore);
 watchIdentity();

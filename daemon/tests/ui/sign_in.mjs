@@ -49,7 +49,10 @@ export async function sign_in(cluster, browser) {
   await cluster.ctl(['acl', 'enable', '--watch']);
   await first.page.getByLabel('Token').waitFor();
   await first.text('Access control is in watch mode');
+  await first.page.getByLabel('Token').fill('half-typed');
   await cluster.ctl(['acl', 'enable']);
+  await first.page.getByText('Access control is in watch mode').waitFor({ state: 'detached' });
+  assert.equal(await first.page.getByLabel('Token').inputValue(), 'half-typed', 'a change of the mode keeps the form');
   await fromFirstPage(cluster, browser, address);
   // The browser reports the status 403 of the list, and of the wrong token.
   first.mayFail = true;
