@@ -2,6 +2,7 @@
 
 use crate::output::{Output, StdoutClosed};
 use anyhow::{Context as _, bail};
+use konsul_api::sync_steps::SyncSteps;
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write as _},
@@ -11,9 +12,6 @@ use std::{
 
 /// Only the owner may read backups and exports, because they contain every secret of the cluster.
 const OWNER_ONLY_MODE: u32 = 0o600;
-/// A large file is synced in steps of this size. A server on the same disk cannot flush its log until a step is complete, so a single sync
-/// at the end would delay the writes of its clients by a second or more.
-const BYTES_PER_SYNC: usize = 4 << 20;
 /// Equal to the limit of the kernel.
 const SYMLINK_DEPTH_MAX: usize = 40;
 /// Paths that mean standard output. Opening such a path would create a second file position, and the output would overwrite what other
@@ -123,7 +121,7 @@ pub(crate) struct AtomicFile {
     temp_path: PathBuf,
     path: PathBuf,
     mode: u32,
-    unsynced_bytes: usize,
+    sync_steps: SyncSteps,
 }
 
 impl AtomicFile {
@@ -141,7 +139,7 @@ impl AtomicFile {
         let temp_path = path.with_file_name(name);
         let file = create_new(&temp_path).with_context(|| format!("create {}", temp_path.display()))?;
         let mode = fs::metadata(&path).map_or(OWNER_ONLY_MODE, |old| old.permissions().mode() & OWNER_ONLY_MODE);
-        Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode, unsynced_bytes: 0 })
+        Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode, sync_steps: SyncSteps::default() })
     }
 
     /// Returns another handle for writing.
@@ -154,13 +152,11 @@ impl AtomicFile {
         self.sync_if_due(bytes.len())
     }
 
-    /// Counts bytes that were written through any handle, and syncs the file after each [`BYTES_PER_SYNC`].
+    /// Counts bytes that were written through any handle, and syncs the file after each of the [`SyncSteps`].
     pub(crate) fn sync_if_due(&mut self, written_bytes: usize) -> anyhow::Result<()> {
-        self.unsynced_bytes += written_bytes;
-        if self.unsynced_bytes < BYTES_PER_SYNC {
+        if !self.sync_steps.is_due_after(written_bytes) {
             return Ok(());
         }
-        self.unsynced_bytes = 0;
         self.file.get_ref().sync_data().with_context(|| format!("sync {}", self.temp_path.display()))
     }
 

@@ -6,8 +6,9 @@
 //!
 //! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
 //! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, `unit_report` carries the
-//! state of a systemd unit, `error_reason` names why a request has failed, `text_formats` reads the other texts that carry a fact, and
-//! `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not know where values come from.
+//! state of a systemd unit, `error_reason` names why a request has failed, `text_formats` reads the other texts that carry a fact,
+//! `sync_steps` paces the writing of large files, and `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not
+//! know where values come from.
 
 #![warn(missing_docs)]
 
@@ -50,6 +51,7 @@ pub mod restart_impact;
 pub mod session;
 pub mod settings;
 pub mod sync;
+pub mod sync_steps;
 pub mod text;
 pub mod text_formats;
 pub mod time;

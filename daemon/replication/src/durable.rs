@@ -3,6 +3,7 @@
 //! [`write()`] creates a temporary file, syncs it, renames it and syncs the directory. A reader sees either the old or the new bytes,
 //! never a mixture. When `write` has returned, the new bytes are permanent.
 
+use konsul_api::sync_steps::SyncSteps;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -165,6 +166,38 @@ pub fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
+}
+
+/// A large file that is synced in [`SyncSteps`] while it is written.
+#[derive(Debug)]
+pub(crate) struct SteppedFile {
+    file: File,
+    steps: SyncSteps,
+}
+
+impl SteppedFile {
+    pub(crate) fn new(file: File) -> SteppedFile {
+        SteppedFile { file, steps: SyncSteps::default() }
+    }
+
+    /// Syncs the rest of the file.
+    pub(crate) fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+}
+
+impl Write for SteppedFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written_bytes = self.file.write(bytes)?;
+        if self.steps.is_due_after(written_bytes) {
+            self.file.sync_data()?;
+        }
+        Ok(written_bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use super::frame::{self, Frame, FrameError};
 use super::handshake::{ConnectError, DialTarget, Dialer, PeerIdentity};
 use super::protocol::{ConnectionPurpose, FrameKind, SNAPSHOT_CHUNK_BYTES};
 use super::stream::{FrameReader, FramedConnection, MaybeTlsStream};
+use crate::durable::SteppedFile;
 use crate::metrics::PeerMetrics;
 use crate::raft_types::SnapshotResponse;
 use crate::storage::SnapshotFile;
@@ -418,7 +419,7 @@ impl Drop for PartialFile {
 struct ChunkWriter {
     partial_file: PartialFile,
     written_bytes: u64,
-    file_and_hasher: Option<(File, StreamHash)>,
+    file_and_hasher: Option<(SteppedFile, StreamHash)>,
 }
 
 impl ChunkWriter {
@@ -433,7 +434,8 @@ impl ChunkWriter {
         match created.map_err(ReceiveError::WriteTaskEnded)? {
             Ok(file) => {
                 let partial_file = PartialFile { path: Some(path) };
-                Ok(ChunkWriter { partial_file, written_bytes: 0, file_and_hasher: Some((file, StreamHash::default())) })
+                let file_and_hasher = Some((SteppedFile::new(file), StreamHash::default()));
+                Ok(ChunkWriter { partial_file, written_bytes: 0, file_and_hasher })
             }
             Err(source) => Err(ReceiveError::CreateFile { path, source }),
         }

@@ -10,7 +10,7 @@ use super::codec;
 use super::full_disk::{is_disk_full, is_read_only};
 use super::records::{HashingWriter, RecordReader, RecordWriter};
 use super::snapshot_file::SnapshotFile;
-use crate::durable;
+use crate::durable::{self, SteppedFile};
 use crate::metrics::{RecoveryProgress, StorageMetrics};
 use crate::raft_types::SnapshotMeta;
 use crate::telemetry::chain;
@@ -305,7 +305,7 @@ fn write_file(
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(tmp).map_err(file_error("create", tmp))?;
-    let mut out = HashingWriter::new(BufWriter::with_capacity(1 << 20, file));
+    let mut out = HashingWriter::new(BufWriter::with_capacity(1 << 20, SteppedFile::new(file)));
     let mut head = Writer::new();
     codec::put_snapshot_meta(&mut head, meta);
     let head = head.into_vec();
