@@ -2,6 +2,9 @@
 //!
 //! It is no key, because keys are exported and restored. A restore into a running cluster ignores it, and a restore on an empty host clears
 //! it, so a copy of a cluster never writes to the bucket of the original, and never notifies its operators.
+//!
+//! Configuration files cannot override these settings. Their secrets are stored encrypted, and can be read only through a server's admin
+//! socket. `http::routes::settings` lets the services of every voter test a change before it is stored.
 
 use konsul_api::archive::BackupDestination;
 use konsul_api::settings::{self, BACKUP_RECIPIENT, BACKUP_TO, DESTINATION_NAMES, SettingsSource};

@@ -3,6 +3,9 @@
 //! The head consists of the magic, the format version, the length of the header (u32, little-endian), the header, and the SHA-256 of all of
 //! these. The content is a zstd stream of records in table and key order. Every format version keeps this frame of the head, so that each
 //! program can distinguish a damaged archive from one that a newer version wrote.
+//!
+//! The magic is `KNSLARCH`, and the format version is one byte with the value 1. A record is a table number (one byte), followed by the
+//! length-prefixed key and value. `trailer` describes the frame that follows the records.
 
 use super::header::{Header, archived_members, zero_log_id};
 use super::trailer;

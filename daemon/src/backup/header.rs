@@ -1,4 +1,14 @@
 //! The header of an archive, which precedes its content.
+//!
+//! The header has these fields, in this order. Numbers are LEB128, and strings and lists are length-prefixed.
+//!
+//! - the kind: one byte, where 1 means a full state
+//! - the cluster's id (16 bytes) and epoch
+//! - the last log entry: term, node id of the leader, index
+//! - a list of the members, each with id, name, address, and whether it votes
+//! - the time in milliseconds, and the name and version of the node
+//! - the numbers of keys, records, unpacked bytes, and bytes of the content
+//! - the SHA-256 of the content, and the digest of the state
 
 use konsul_api::archive::ArchivedMember;
 use konsul_replication::raft_types::{CommittedLeaderId, LogId, NodeInfo, StoredMembership};

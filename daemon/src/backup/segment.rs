@@ -1,5 +1,8 @@
 //! A log segment holds the entries that were committed after a base archive, or after another segment. It has the frame of an archive. It
 //! names the previous segment, so that a missing or exchanged one is detected.
+//!
+//! The header has the kind 2, the cluster id, the epoch, the SHA-256 of the previous segment, the first and last index, the end time, and
+//! the sizes and SHA-256 of the content. The content is a zstd stream of the applied log entries, each length-prefixed.
 
 use super::archive::{
     ArchiveError, FORMAT_VERSION, HEADER_BYTES_MAX, PREAMBLE_BYTES, ZSTD_LEVEL, damage_error, frame_header,

@@ -3,6 +3,14 @@
 //!
 //! The catalog is the only place where they are stored. After a restart the host reads its own rows there and continues. It
 //! accesses the catalog through a small interface ([`Catalog`]), so that a host that is not a member does the same over the network.
+//!
+//! Invariants:
+//!
+//! - A write through `/v1/catalog/register` or `/v1/txn` keeps the owner and the job of a row.
+//! - A check never changes its service, and no client's registration changes what a file defines (`file_rows`).
+//! - A check's result is written immediately only if the status or the cause of failure has changed.
+//! - A host stores the current boot id (`boot`) and removes the shutdown marker (`drain`) only after it has replaced every check status
+//!   from an earlier boot.
 
 mod agent_rows;
 mod alias;

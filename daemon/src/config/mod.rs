@@ -3,6 +3,9 @@
 //!
 //! One table (`keys`) declares every key. The file, the environment and the flags are layers of settings over its defaults.
 //! `validate` checks rules that involve several keys, and builds the [`Config`].
+//!
+//! An unknown key is an error, both in the file and on the command line. An unknown environment variable is only a warning, because other
+//! applications use names that begin with `KONSUL_`. On SIGHUP, keys marked as live take effect, and changes of other keys are only logged.
 
 mod args;
 mod env;

@@ -2,6 +2,8 @@
 //!
 //! The agent marks such a request, and the server serves it with the host token of the key that the agent's connection has proved. So the
 //! agent neither fetches nor stores a secret, and has nothing to lose when it restarts.
+//!
+//! The host token has no secret. Lists, exports and restores omit it.
 
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;

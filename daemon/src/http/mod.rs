@@ -9,6 +9,12 @@
 //! A family of routes is a module in `routes` with a table `ROUTES`, and a line in `ROUTE_TABLES` of `router`.
 //! Dispatch, `Allow`, metric labels, the OpenAPI document and the tests follow from that table. The parser, the errors
 //! and the schema of a JSON body follow from its `impl Object`.
+//!
+//! Routes that Consul does not have use `snake_case` in JSON and `.with_json_errors()`. They convert the errors of proposals with
+//! `ApiError::conflict_if_refused`, so that a refused command returns 409.
+//!
+//! Each write of a client carries the latest revocation of permissions that its node knows. The state machine refuses the write if a later
+//! revocation affects the client's token, roles or policies, or if access control was enabled since.
 
 mod agent_api;
 mod audited;

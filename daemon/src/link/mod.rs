@@ -17,6 +17,14 @@
 //! `X-Consul-Index` stays that of `dc2`, but agents validate their caches by the index of `dc1`, whose revocations they
 //! follow. During an outage, an agent replaces the link's error only with a response that `dc2` gave under the newest
 //! known policy.
+//!
+//! Invariants:
+//!
+//! - A request through a link has the consistency that it would have in the target datacenter.
+//! - A link reaches only the routes that are marked `crosses_links`, and the internal routes for links. Links are never transitive, and the
+//!   servers of one datacenter do not appear in the catalog of the other.
+//! - A request for another datacenter either crosses a link or is refused, unless its route ignores `?dc=`, as `/v1/agent/*` does.
+//! - A datacenter that does not answer is never reported as having no instances.
 
 mod connection;
 mod delegation;

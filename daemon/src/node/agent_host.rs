@@ -2,6 +2,15 @@
 //! all others.
 //!
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
+//!
+//! Invariants:
+//!
+//! - Heartbeats have a connection of their own, so no client delays them. When the host changes to another member, at most one more
+//!   heartbeat goes to the former member, so the host notices if the new member hangs.
+//! - The process changes the rows of its host only after a server has confirmed that the host is not a copy of another one. Check results
+//!   may be written earlier, provided that the host's address matches the catalog.
+//! - A client gets the permissions of its token. An administrator of the host gets access to the host's services and checks, the cluster's
+//!   status, and the applications that the host was granted.
 
 use super::last_registrations::LastRegistrations;
 use super::listen::{BoundSockets, SocketFileGuard};

@@ -21,6 +21,13 @@
 //!
 //! A binary serves clients only from [`VERSION_SERVED_MIN`] on, and raises an older cluster to that version by itself. An operator raises
 //! it further, once every member supports the next one. The version is never lowered.
+//!
+//! A new cluster starts with the newest version. A joining node sends the range of versions that it supports, and is refused before its
+//! token is used if the cluster version is outside that range. A binary never talks to binaries older than the previous release.
+//!
+//! A new command sets `CLUSTER_VERSION_MIN` (with `proposal!`, the final `since`) to the last `VERSION_OF_…`, if `CHANGELOG.md` names that
+//! number under "Unreleased". Otherwise raise `VERSION_MAX`, add a constant for the new version, and describe it in `version_features`. Do
+//! not use `VERSION_MAX` itself, because it rises later.
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::encoded;

@@ -3,6 +3,8 @@
 //! `replica` is this node as a member. The other parts build on it: `proposer` (the only way to write), `reads` (the consistency gate),
 //! `membership`, `announcer`, `comparison`, `disks` and `sessions`. `tracker` has the tasks that run as long as the node, and `server`
 //! answers the other members. [`Consensus`] owns all of them.
+//!
+//! `membership` makes one change of the members at a time.
 
 mod announcer;
 mod batch_window;

@@ -5,6 +5,9 @@
 //! key or filtered results. Reads share a response if their path, parameters, token, `Accept-Encoding` and `Host` are
 //! equal. For the limits, a client is a combination of `User-Agent`, token, method and family of routes, so renewals of
 //! sessions do not wait behind writes.
+//!
+//! A lagging member's response never replaces a newer cached response. An agent never uses a cached response that predates the latest known
+//! revocation of permissions, or after the client's token has expired (`http::validity`).
 
 mod client_queues;
 pub(super) mod client_shares;

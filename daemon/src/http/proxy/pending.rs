@@ -3,6 +3,9 @@
 //!
 //! A later change of a client replaces the earlier one of the same service or check. So the list describes what the clients want, and does
 //! not grow while programs repeat their requests.
+//!
+//! A change is acknowledged once the agent's copy of the catalog rows contains it, or else once it is saved in the file. While changes wait
+//! in the file, newer ones queue behind them.
 
 use crate::http::change::RequestedChange;
 use crate::http::protocol::error::ApiError;

@@ -2,6 +2,12 @@
 //!
 //! The service names the key. A host also locks each key that it has used before, until all hosts have the new one, so that neither a
 //! rename nor an upgrade leaves two hosts without a common key.
+//!
+//! A host records each key before it uses it, and locks all recorded keys in one transaction. It drops the old keys when the upgrade is
+//! finalized and every host reports the new key. The new key's fencing token continues that of the former key.
+//!
+//! A new host has no former key. So a holder takes no lock while the catalog shows a live host that runs the service under other keys only.
+//! This check can miss a host, because the catalog lags.
 
 use crate::{file::AtomicFile, output::Output};
 use anyhow::Context as _;

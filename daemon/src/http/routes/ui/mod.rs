@@ -3,6 +3,8 @@
 //!
 //! The page itself is requested each time. It names its files below a hash of all of them, so browsers keep them for a year, and a new
 //! version of the binary never mixes with the files of an old one.
+//!
+//! Opening a view never writes. If `ui/live.js` cannot refresh a view in time, the view stops showing anything as healthy.
 
 /// Embeds files of a directory of the repository, each with its name.
 macro_rules! files {
