@@ -83,7 +83,7 @@ pub(crate) const SECTIONS: [(&str, &str); 14] = [
     ("dns", "Names of hosts and services, for resolvers."),
     (
         "proxy",
-        "The web proxy of 1.1.0. `konsulctl upgrade finalize` imports it, and `konsulctl settings` then replaces it.",
+        "Applies only until `konsulctl upgrade finalize` imports it. From then on, `konsulctl settings` sets the web proxy.",
     ),
     ("log", "Log."),
     ("telemetry", "Traces of requests across all nodes."),
@@ -436,7 +436,7 @@ keys! {
         &["Maximum number of TCP connections from one address (for IPv6, from one /64)."]),
 
     PROXY_URL: Option<String> = key("proxy.url", Kind::PROXY_URL, "\"http://proxy.example.net:3128\"",
-        &["Proxy through which a server fetches the keys for logins, only until the upgrade from 1.1.0 is finalized.",
+        &["Proxy through which a server fetches the keys for logins, only until `konsulctl upgrade finalize` has run.",
           "Afterwards this key has no effect: use `konsulctl settings set proxy.url=…`. Default: none."]),
     PROXY_NO_PROXY: Vec<String> = key("proxy.no_proxy", Kind::PROXY_EXCEPTIONS, "[]",
         &["Domains, addresses and networks that are reached without that proxy, as [\"example.net\", \"10.0.0.0/8\"]."]),
