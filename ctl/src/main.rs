@@ -1,4 +1,24 @@
 //! konsulctl: sends requests to Konsul over HTTP, prints the results, and exits with a code.
+//!
+//! `konsulctl` runs `konsuld` to read archives and data directories, because a second parser would not prove that the daemon can read them.
+//!
+//! A module may use only modules in lower layers:
+//!
+//! | layer | modules | responsibility |
+//! |---|---|---|
+//! | 10 | `main` | runs one command, and turns its error into a message and an exit code |
+//! | 9 | `args` | the whole command line |
+//! | 8 | `cmd` | one module for each command: arguments, prompts and the result |
+//! | 7 | `migration` · `terminal` | the migration from Consul · common options, completion, hints and prompts |
+//! | 6 | `apply` · `backup` · `import` · `load_generator` · `notification` · `units` | the work of the large commands |
+//! | 5 | `acl` · `cluster` · `external_service` · `feed` · `keys` · `precondition` | objects, requests and checks that commands share |
+//! | 4 | `context` | the client and the output of a command |
+//! | 3 | `client` | requests to the HTTP API: addresses, connections, TLS and the caller's token |
+//! | 2 | `file` | reading and writing files |
+//! | 1 | `backup_conf` · `host` · `output` | settings of the services · child processes, signals, systemd · text, JSON, the journal |
+//! | 0 | `exit` · `format` | exit codes · checksums, durations, HCL, JSON and shell words |
+//!
+//! Long jobs run here and not in the daemon, so that a slow bucket, webhook or handler never blocks a daemon thread.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests make files and tasks as they like"))]
 

@@ -2,6 +2,10 @@
 //!
 //! `prepare` leaves a service on each host, which runs the `protocol`. `switch` and `back` only request an attempt in the cluster's
 //! `record`, and watch it. The protocol acts through the traits of `effect_traits`, which `host`, `cluster` and `copy` implement.
+//!
+//! `prepare` starts Konsul on alternative ports. Every write to the record is conditional, so exactly one write ends an attempt, and a host
+//! never decides the outcome alone. During an attempt, a relay holds Consul's ports, queues requests, and then passes them to whichever
+//! system becomes active.
 
 pub(crate) mod cancel;
 pub(crate) mod cluster;

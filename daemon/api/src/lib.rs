@@ -9,6 +9,8 @@
 //! state of a systemd unit, `error_reason` names why a request has failed, `text_formats` reads the other texts that carry a fact,
 //! `sync_steps` paces the writing of large files, and `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not
 //! know where values come from.
+//!
+//! The log and HTTP formats are in different crates, because Consul's clients dictate only the HTTP format.
 
 #![warn(missing_docs)]
 

@@ -6,6 +6,8 @@
 //!
 //! An unknown key is an error, both in the file and on the command line. An unknown environment variable is only a warning, because other
 //! applications use names that begin with `KONSUL_`. On SIGHUP, keys marked as live take effect, and changes of other keys are only logged.
+//!
+//! The default file, the man page, the environment variables and the validation of individual values are derived from `keys`.
 
 mod args;
 mod env;

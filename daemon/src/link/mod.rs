@@ -25,6 +25,9 @@
 //!   servers of one datacenter do not appear in the catalog of the other.
 //! - A request for another datacenter either crosses a link or is refused, unless its route ignores `?dc=`, as `/v1/agent/*` does.
 //! - A datacenter that does not answer is never reported as having no instances.
+//!
+//! A link reuses the code of agents: `upstream`, `http::proxy` and `dns::forwarding`. Agents send requests for other datacenters to their
+//! own server, and never use links directly.
 
 mod connection;
 mod delegation;

@@ -5,6 +5,18 @@
 //!
 //! A command borrows the bytes that it was read from, such as an HTTP body or a log record. The node that proposes it encodes it once,
 //! and each node that applies it decodes it once.
+//!
+//! Register a new kind of object in `schema.rs`, `records.rs`, `command.rs`, `changes.rs` and `acl/` in `daemon/state/src`, and in
+//! `acl/guard.rs` and `http/router/mod.rs` in `daemon/src`. The compiler or a test reports any file that you miss, but nothing checks the
+//! following steps:
+//!
+//! 1. Older binaries must never receive the new command, so set `CLUSTER_VERSION_MIN` to an unreleased cluster version, as the header of
+//!    `daemon/state/src/version.rs` describes.
+//! 2. Add the command to `daemon/state/tests/state/formats.rs` and a test of its records to `formats/records.rs`, and run both tests with
+//!    `UPDATE=1`. Test the command's effect in `coordination.rs`, or in `model.rs` for keys.
+//! 3. Backups include the new records, but they are restored only if `daemon/src/backup/registrations.rs` handles them.
+//! 4. Older binaries refuse a policy with a new `Resource`, which would make the nodes' states diverge. `put_policy` in
+//!    `daemon/state/src/acl/write.rs` has to refuse such a policy until `version::current` is the new version.
 
 use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, TAG_ACL_CHECKED_WITH_BASIS};
 use crate::codec::{DecodeError, Reader};

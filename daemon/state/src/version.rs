@@ -28,6 +28,10 @@
 //! A new command sets `CLUSTER_VERSION_MIN` (with `proposal!`, the final `since`) to the last `VERSION_OF_…`, if `CHANGELOG.md` names that
 //! number under "Unreleased". Otherwise raise `VERSION_MAX`, add a constant for the new version, and describe it in `version_features`. Do
 //! not use `VERSION_MAX` itself, because it rises later.
+//!
+//! Only two versions are ever served, so code outside this crate distinguishes two versions at most.
+//!
+//! A member that reads an unsupported command stops, because skipping the command would make the member's state diverge.
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::encoded;

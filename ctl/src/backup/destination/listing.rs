@@ -1,6 +1,8 @@
 //! A backup destination contains archives in a directory or a bucket: `<cluster>/e<epoch>/base/<index>-<time>-<id>.kbs[.age]`. Beside them
 //! is the log: `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to
 //! list and to prune. The id is followed by an [`IntegrityStamp`].
+//!
+//! The stamp holds the size and checksum, so the weekly verification requires no decryption key.
 
 use super::{history::History, location::BackupLocation};
 use crate::{

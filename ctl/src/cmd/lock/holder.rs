@@ -10,6 +10,20 @@
 //! | `environment` | the holder's session has the lock | |
 //!
 //! The first two contain the deadline at which the service has to be gone, unless the holder moves it after another renewal.
+//!
+//! The holder is a separate process, because `konsuld` is unprivileged and is restarted at each upgrade. systemd starts the service only if
+//! `held` exists, so the service cannot start without the lock.
+//!
+//! | what has failed | what stops the service |
+//! |---|---|
+//! | the network, or the servers | the holder, through systemd |
+//! | the holder is killed | the holder's `ExecStopPost=`, which reads the deadline |
+//! | the holder is frozen | the watchdog, and then `ExecStopPost=` |
+//! | systemd hangs | the holder, by killing the control group |
+//! | the host was paused | the holder, as soon as the host resumes |
+//!
+//! `standby::policy::decide` implements the failover policy of an active/standby pair. `standby::keys` ensures that both hosts lock a
+//! common key while the service is renamed.
 
 use super::{
     lease::{Lease, Uptime},

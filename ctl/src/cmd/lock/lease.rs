@@ -1,4 +1,4 @@
-//! The times that keep two holders apart. `daemon/docs/internals/holders.md` has the argument.
+//! The times that keep two holders apart.
 //!
 //! A holder relies on its lock for `trust` after it has sent its last successful renewal, and then needs `stop_time` to stop its work. The
 //! servers keep others from its key for two TTLs after that renewal, however the lock ends, so one inequality suffices:

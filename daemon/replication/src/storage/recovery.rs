@@ -3,6 +3,10 @@
 //! The Raft log is durable. It is read completely, and the checksum of every record is verified. The state is used if it can be trusted
 //! (see `generation`). Otherwise it begins empty, and openraft fills it from the newest verified snapshot and the log. A follower that is
 //! far behind is updated in the same way, so this path is exercised regularly.
+//!
+//! A torn batch at the end of the log was never acknowledged, and is discarded. Any other damage means that the node may have forgotten a
+//! vote. The node then asks the leader to commit an entry using only the other voters, which proves that a majority has the data.
+//! Afterwards the node moves its files to `damaged-*`, and joins under a new id.
 
 use super::check_point::CheckPointDigester;
 use super::env::EnvOptions;

@@ -5,6 +5,8 @@
 //!
 //! A file is written under a temporary name, synced and renamed, and then its directory is synced. So a file under its final name is
 //! complete. Two snapshots are kept, so that a damaged one can be set aside and the other one used.
+//!
+//! A follower that is behind the retained log gets a snapshot, so a slow follower never makes the log longer.
 
 use super::codec;
 use super::full_disk::{is_disk_full, is_read_only};

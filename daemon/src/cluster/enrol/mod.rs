@@ -6,6 +6,11 @@
 //! The peer port allows 32 unfinished handshakes for each address, 5 s each, 16 joining nodes at a time, and
 //! `cluster.join_rate` attempts in a minute. Agents have 512 slots of their own, 128 for each address, and stay off the
 //! threads of consensus.
+//!
+//! A joining node verifies the CA against the join token, and proves that it knows the token's secret without sending it. The leader
+//! records the token's use in the log, grants a node id, signs a certificate, and adds the node as a learner.
+//!
+//! Node ids are never reused, because a node that lost its data could otherwise vote twice in one term.
 
 mod agent_names;
 mod client;

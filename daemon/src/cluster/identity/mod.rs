@@ -18,6 +18,9 @@
 //! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinPrerequisites`].
 //! 6. **Damaged storage set aside**: the identity is lost with it; [`IdentityFiles::remove`], then joining as in 3.
 //! 7. **Static peers** have only their files until the first join token is created: [`ClusterCa::enable_join_tokens`].
+//!
+//! A certificate from the operator's own CA proves a host's name, but not membership. The cluster therefore still uses the built-in CA.
+//! Each host also presents a binding certificate, which ties the operator's certificate to the host's key in the cluster.
 
 mod certificate_files;
 mod certificate_status;

@@ -1,6 +1,9 @@
 //! Autopilot keeps the membership in the intended state. Each round observes the members (`inputs`), decides with a pure function
 //! (`plan`), makes at most one change (`apply`), and publishes its observations (`report`). A server that shuts down
 //! announces that (`resignation`).
+//!
+//! A demoted voter keeps its id and data. A five-server cluster that has lost one host therefore survives a second failure, and a server
+//! rejoins automatically after a long reboot.
 
 mod apply;
 mod inputs;

@@ -2,6 +2,8 @@
 //!
 //! At no time may both systems accept writes, or an acknowledged write be missing. Afterwards one system has to serve all hosts without
 //! any help, and the repeated command has to succeed.
+//!
+//! The faults are errors, lost responses, process kills and power cuts.
 
 mod effects;
 mod world;

@@ -4,6 +4,8 @@
 //! a majority, as when two of two voters differ, or two of three while the third is down, the right state is unknown. Then no
 //! node is fenced: fencing all of them would stop the cluster, and fencing one would be a guess. Each comparison logs an error
 //! instead.
+//!
+//! Checksums cannot replace this comparison, because they cannot detect that an intact state differs from other members' copies.
 
 mod fence;
 

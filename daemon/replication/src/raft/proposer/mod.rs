@@ -2,6 +2,18 @@
 //!
 //! A proposal is repeated only while it is certainly in no log: no leader is known, a new leader is not acknowledged yet, or a connection
 //! could not be made. Once the command may have been appended, the only correct responses are "committed" and "unknown".
+//!
+//! Any node handles `PUT /v1/kv/a?cas=7` as follows:
+//!
+//! 1. `http` parses the request once, into a `konsul_state` command, and checks the client's permissions.
+//! 2. `raft` encodes the command and queues it. Small queued commands are batched into one log entry, but each keeps its own outcome. A
+//!    follower forwards its batch to the leader.
+//! 3. The leader checks for free space, and appends the entry. `storage` writes all waiting entries in one batch and flushes it. Meanwhile
+//!    `peer` sends the entries to the followers, which also write and flush them.
+//! 4. The entry is committed as soon as a majority has it on disk.
+//! 5. `storage` applies all pending committed entries in one transaction, which also records the last applied index.
+//! 6. `watch` wakes the blocking queries that watch a changed key.
+//! 7. The outcome returns to `http`, which writes the response.
 
 mod attempt;
 mod budget;

@@ -2,6 +2,8 @@
 //!
 //! Waiting readers share requests: one round, which asks a quorum or the leader, answers every reader that arrived before it began. A later
 //! reader joins the next round, so no reader receives an index older than its request.
+//!
+//! By default, a majority first confirms the leader, and a follower then waits until it has applied the log up to the leader's index.
 
 mod confirm;
 

@@ -8,6 +8,9 @@
 //! The limit is 2.5 s, plus twice the time of the last disk write (at most 5 s), plus on a leader the time that its
 //! pending writes take at 1 Mbit/s (at most 2.5 s). Another server is clearly faster if it has waited at most a quarter
 //! as long, or 30 s less.
+//!
+//! Heartbeats do not prove that a server works, because they continue despite a full disk, a hanging thread, or a network that drops large
+//! packets.
 
 use super::super::messages::Progress;
 use super::disk::STALL_THRESHOLD;

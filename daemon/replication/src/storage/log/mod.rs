@@ -2,6 +2,8 @@
 //!
 //! The log is in segment files (`raft/log/`, see the crate `konsul-log`). Before 0.3.0, nodes in clusters of version 2 kept it in an LMDB
 //! environment (`raft/data.mdb`), which the first start converts.
+//!
+//! A failed flush ends the process, because only reopening the log shows what reached the disk.
 
 mod change;
 mod config;
