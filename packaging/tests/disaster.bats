@@ -71,9 +71,6 @@ has_permissions() {
 
 has_no_problem() { on 1 konsulctl cluster check; }
 
-# Returns whether the bucket has this key. With a node, the command would also read the log of that node.
-has_archived() { on 1 konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity /root/key; }
-
 # Prints what the API shows, without indexes, members, and the keys that the application is writing.
 contents() {
   local path
@@ -142,7 +139,7 @@ has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]
   wait_until "the application writes" 30 has_recovered_after "$(last_write)"
   safe=$(acknowledged)
   on 1 install --mode=0600 /dev/stdin /root/key <"$HOSTS_DIR/konsul-backup.key"
-  wait_until "the bucket has these writes" 20 has_archived "${safe##*$'\n'}"
+  wait_until "the bucket has these writes" 20 bucket_has "${safe##*$'\n'}" /root/key
   host_stop 1
   host_stop 4
   kill "$(<"$HOSTS_DIR/application.pid")"

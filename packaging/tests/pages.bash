@@ -131,6 +131,15 @@ store_bucket() {
     "backup.endpoint=$(head --lines=1 "$HOSTS_DIR/s3.told" | jq --raw-output .endpoint)" "${@:2}"
 }
 
+# bucket_has KEY IDENTITY: returns whether the backups in that bucket have this key. The command asks no node, because it would also read
+# the log of that node. So it needs the settings in its environment.
+bucket_has() {
+  local settings
+  mapfile -t settings < <(head --lines=1 "$HOSTS_DIR/s3.told" |
+    jq --raw-output '"AWS_ACCESS_KEY_ID=\(.access_key_id)", "AWS_SECRET_ACCESS_KEY=\(.secret_access_key)", "AWS_ENDPOINT_URL=\(.endpoint)"')
+  on 1 env "${settings[@]}" konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity "$2"
+}
+
 # Starts a webhook that all hosts reach. It appends each message to $HOSTS_DIR/chat, or answers 400 while $HOSTS_DIR/chat.dead exists.
 chat_begin() {
   ip netns exec "$SWITCH" python3 -u - "$(address 254)" "$HOSTS_DIR/chat.dead" >"$HOSTS_DIR/chat" 2>/dev/null 3>&- <<'END' &

@@ -100,11 +100,6 @@ is_list_empty_after_clearing() {
   typed_again $((BLOCK - 1)) 1 --watch && typed_again "$BLOCK" 1 refusals && grep "nothing was refused" "$TYPED"
 }
 
-# Returns whether the bucket has this key. With a node, the command would also read the log of that node.
-has_archived() {
-  on 1 konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity /home/alice/konsul-backup.key
-}
-
 @test "Secure a cluster" {
   local recipient n enforce
   page_begin secure-cluster
@@ -216,7 +211,7 @@ has_archived() {
   deleted=$(on 1 konsulctl acl token create --management --json | jq --raw-output .AccessorID)
   application_is_whole 1
   safe=$(last_write)
-  wait_until "the archived log has a write" 20 has_archived "$safe"
+  wait_until "the archived log has a write" 20 bucket_has "$safe" /home/alice/konsul-backup.key
   for n in 1 2 3 4; do
     host_stop "$n"
     find "$HOSTS_DIR/$n"/root/var/lib/konsul*/ -mindepth 1 -delete
