@@ -6,6 +6,7 @@ use super::{
     },
     plan::is_coordination_key,
     scope::{EMPTY_MANIFEST, MANIFEST_FILE, ManagedKeyScope, extend_manifest, read_manifest},
+    secrets::secret_part,
 };
 use crate::{
     client::path::Path as ApiPath,
@@ -16,23 +17,24 @@ use crate::{
 };
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use glob::Pattern;
 use konsul_api::{kv::KvEntry, number::to_u64};
 use rustix::process::geteuid;
 use std::{
-    collections::{BTreeMap, HashMap},
-    env, fs, io,
-    os::unix::fs::{MetadataExt as _, lchown},
+    collections::{BTreeMap, BTreeSet, HashMap},
+    env, fs,
+    io::{self, Write as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown},
     path::{self, Path},
 };
 
 /// Most file systems have no longer names.
 const FILE_NAME_BYTES_MAX: usize = 255;
-/// Words in the names of keys that usually hold a secret.
-const SECRET_WORDS: [&str; 7] = ["password", "passwd", "passphrase", "secret", "token", "credential", "apikey"];
 
 type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 
-/// Writes the cluster's keys below `prefix` into `dir`, except for locks and ignored keys. Returns the number of written keys.
+/// Writes the cluster's keys below `prefix` into `dir`, except for locks, secrets and ignored keys. Returns the number of written
+/// keys.
 pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
     check_prefix(prefix)?;
     let name = prefix.trim_matches('/');
@@ -50,12 +52,16 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     check_ignore_patterns(ignore, &entries, dir)?;
     let listed_count = entries.len();
     entries.retain(|entry| !is_coordination_key(entry) && !scope.ignores(entry.name()));
+    let secrets = patterns_for_secrets(&prefix, &entries);
+    let manifest = extend_manifest(&manifest, &[], &secrets)?;
+    let scope = ManagedKeyScope::parse(&manifest, dir)?;
+    entries.retain(|entry| !scope.ignores(entry.name()));
     if entries.is_empty() {
-        bail!("all keys below {prefix} are locks or are ignored, so there is nothing to write");
+        bail!("all keys below {prefix} are locks, secrets or ignored, so there is nothing to write");
     }
     if entries.len() < listed_count {
         let count = count_with_noun(to_u64(listed_count - entries.len()), "key");
-        context.output.note(&format!("left out, because they are locks or are ignored: {count}"));
+        context.output.note(&format!("left out, because they are locks, secrets or ignored: {count}"));
     }
     let keys =
         entries.into_iter().map(|entry| (entry.name().to_vec(), KvValue { flags: entry.flags, bytes: entry.value }));
@@ -65,25 +71,23 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     if let Some(owner) = owner {
         give_files_to(owner, dir).with_context(|| format!("change the owner of {}", dir.display()))?;
     }
-    warn_about_secrets(&keys, context);
-    Ok(to_u64(keys.len()))
-}
-
-fn warn_about_secrets(keys: &ValuesByKey, context: &Context) {
-    let secrets: Vec<_> =
-        keys.keys().map(|key| String::from_utf8_lossy(key)).filter(|key| is_named_like_secret(key)).collect();
     if let Some(first) = secrets.first() {
         let others = if secrets.len() > 1 { format!(" and {} more", secrets.len() - 1) } else { String::new() };
         context.output.note(&format!(
-            "Warning: {first:?}{others} may be secret. To keep a value out of Git, remove its file, and add its key to `ignore` in \
-             {MANIFEST_FILE}"
+            "{first:?}{others} may be secret, so {MANIFEST_FILE} ignores that. To manage such a key, write its file, and remove it from \
+             `ignore`"
         ));
     }
+    Ok(to_u64(keys.len()))
 }
 
-fn is_named_like_secret(key: &str) -> bool {
-    let key = key.to_lowercase();
-    key.split(|char: char| !char.is_alphanumeric()).any(|word| SECRET_WORDS.contains(&word.trim_end_matches('s')))
+/// Returns the patterns that ignore the keys whose names below `prefix` suggest a secret.
+fn patterns_for_secrets(prefix: &str, entries: &[KvEntry]) -> Vec<String> {
+    let pattern = |entry: &KvEntry| {
+        let key = String::from_utf8_lossy(entry.name());
+        Some(Pattern::escape(&format!("{prefix}{}", secret_part(key.strip_prefix(prefix)?)?)))
+    };
+    entries.iter().filter_map(pattern).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[derive(Clone, Copy)]
@@ -232,9 +236,12 @@ fn write_files(root: &Path, keys: &ValuesByKey, old_extra_file: &Path) -> anyhow
     if lines.is_empty() { Ok(()) } else { write_file(&root.join(EXTRA_KEYS_FILE), &lines) }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the cluster still has the keys")]
+/// Writes a file that only its owner can read, because other users of this host may not read the keys. It is not synced, because the
+/// cluster still has them.
 fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let written = fs::create_dir_all(file::parent_dir(path)).and_then(|()| fs::write(path, content));
+    let create = |()| fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    let written =
+        fs::create_dir_all(file::parent_dir(path)).and_then(create).and_then(|mut file| file.write_all(content));
     written.with_context(|| format!("write {}", path.display()))
 }
 

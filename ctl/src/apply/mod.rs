@@ -6,6 +6,7 @@ pub(crate) mod init;
 mod permissions;
 pub(crate) mod plan;
 mod scope;
+pub(crate) mod secrets;
 mod validate;
 
 use crate::{

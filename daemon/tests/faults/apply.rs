@@ -304,7 +304,7 @@ fn a_policy_keeps_its_datacenters_and_a_role_is_shown_as_the_server_reads_it() {
 }
 
 #[test]
-fn with_sudo_apply_init_leaves_the_files_to_the_user_and_warns_about_secrets() {
+fn with_sudo_apply_init_leaves_the_files_to_the_user_and_writes_no_secret() {
     const USER: u32 = 4711;
     if !rustix::process::geteuid().is_root() {
         return skip("changing the owner of a file needs root");
@@ -323,8 +323,15 @@ fn with_sudo_apply_init_leaves_the_files_to_the_user_and_warns_about_secrets() {
             .current_dir(&parent);
         let output = command.env("SUDO_UID", USER.to_string()).env("SUDO_GID", USER.to_string()).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stderr).contains(r#""web/db/password" may be secret"#), "{output:?}");
-        for path in ["", "konsul-apply.toml", "kv/web", "kv/web/db/password"] {
+        for path in ["", "konsul-apply.toml", "kv/web", "kv/web/color"] {
             assert_eq!(parent.path().join("config").join(path).metadata().unwrap().uid(), owner, "{path}");
         }
+        let config = parent.path().join("config");
+        assert_eq!(config.join("kv/web/color").metadata().unwrap().mode() & 0o077, 0);
+        assert!(!config.join("kv/web/db").exists());
+        run_expecting(node, &format!("diff {}", config.display()), 0);
+        fs::write(config.join("kv/web/api_token"), "hunter2").unwrap();
+        let plan = run_expecting(node, &format!("diff {}", config.display()), 1);
+        assert!(plan.contains("+ web/api_token  (value hidden)"), "{plan}");
     }
 }

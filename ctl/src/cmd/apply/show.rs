@@ -5,6 +5,7 @@ use crate::{
         cluster,
         directory::{KvValue, UnappliableFile},
         plan::ApplyStep,
+        secrets::secret_part,
     },
     context::Context,
     keys::display::{describe_writer, format_time},
@@ -100,6 +101,8 @@ fn describe_step(step: &ApplyStep, last: Option<&KeyChange>, style: StepStyle) -
                 Some(None) => "  (stays: part of a lock or a semaphore)".to_owned(),
                 None => String::new(),
             };
+            let hides_values = style.hides_values || secret_part(&name).is_some();
+            let style = StepStyle { hides_values, ..style };
             format!("{mark} {name}{}", describe_put(stored.as_ref(), value, &format!("{stays}{by}"), style))
         }
         ApplyStep::Delete { is_mass_deletion, .. } => {
