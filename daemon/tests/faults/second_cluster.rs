@@ -49,6 +49,23 @@ fn static_peers_that_have_lost_their_disks_form_no_cluster_beside_a_survivor() {
     assert_empty_majority_waits(&Cluster::start_static(3));
 }
 
+#[test]
+fn static_peers_that_have_lost_their_disks_wait_for_a_survivor_that_is_down() {
+    let cluster = Cluster::start_static(3);
+    cluster.nodes.iter().for_each(Node::kill9);
+    let lost = &cluster.nodes[..2];
+    lost.iter().for_each(Node::wipe);
+    lost[1].start();
+    let status =
+        |node: &Node| node.get("/v1/cluster/status").map(|reply| reply.text()).map_err(|error| error.to_string());
+    wait_until("the second peer runs", || status(&lost[1]));
+    lost[0].start();
+    wait_until("the first peer waits", || {
+        let status = status(&lost[0])?;
+        ensure(status.contains("waiting for all peers"), status)
+    });
+}
+
 /// Prepares three nodes that share a bootstrap token for this number of nodes.
 fn prepare_with_bootstrap_token(node_count: usize) -> Cluster {
     let formation = Formation::Custom("form = \"init\"".to_owned());

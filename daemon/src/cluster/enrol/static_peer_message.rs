@@ -14,7 +14,7 @@ pub struct JoinRequest {
     pub preferred_id: u64,
     pub rpc_address: String,
     pub http_url: String,
-    /// Whether it forms the cluster if a majority of the peers is in none and promises not to form one.
+    /// Whether it forms the cluster if all peers are in none and promise not to form one.
     pub wants_to_form_cluster: bool,
     /// The cluster versions that its binary supports.
     pub versions: SupportedVersions,

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `cluster init` | the host that the operator chose |
 //! | a bootstrap token | elected by the token's holders, which store their votes on disk |
-//! | `cluster.peers` | the peer with the lowest id, once a majority has confirmed that no cluster exists |
+//! | `cluster.peers` | the peer with the lowest id, once all others have confirmed that no cluster exists |
 
 pub mod access;
 pub mod bootstrap_token;

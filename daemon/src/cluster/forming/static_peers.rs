@@ -1,15 +1,13 @@
 //! Forms or joins the cluster of the nodes in `cluster.peers`. The same command line serves the first start, a restart and growth.
 //!
 //! A node without data asks its peers. If one of them is in a cluster, the node joins that. Otherwise the one node that may form a
-//! cluster does so, but only after a majority of the configured peers answered that they are in no cluster either and promised
-//! not to form one. A minority that has lost its data therefore never forms a second cluster. A majority that has lost its data does
-//! so only if it reaches no member.
+//! cluster does so, but only after all configured peers answered that they are in no cluster either and promised not to form one. A
+//! majority is not enough: it may have lost its data, while the last copy is on a peer that is down.
 
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::enrol::{JoinRequest, JoinResponse};
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use bytes::Bytes;
-use konsul_api::number::majority;
 use konsul_api::sync::lock;
 use konsul_replication::clock::{Clock, Timestamp};
 use konsul_replication::peer::Pool;
@@ -49,7 +47,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
-const NO_CLUSTER_MESSAGE: &str = "no cluster found yet: waiting for a majority of the peers";
+const NO_CLUSTER_MESSAGE: &str = "no cluster found yet: waiting for all peers";
 const NO_FOUNDER_MESSAGE: &str = "no cluster found yet: waiting for the peer that forms it, which is the one with the lowest id \
      in cluster.peers, or with cluster.form = \"preferred\"";
 const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
@@ -141,9 +139,9 @@ pub async fn join_or_form(
                 None => {}
             }
         }
-        // This node counts too, and needs its own promise.
-        let has_majority = promised + 1 >= majority(node.peer_addresses.len() + 1);
-        if node.may_form_cluster == MayFormCluster::Yes && has_majority && promise.try_grant(&node.name) {
+        // This node needs its own promise, too.
+        let have_all_promised = promised == node.peer_addresses.len();
+        if node.may_form_cluster == MayFormCluster::Yes && have_all_promised && promise.try_grant(&node.name) {
             return (new_founder_identity(node), ReportedDatacenter(None));
         }
         let why = match node.may_form_cluster {
