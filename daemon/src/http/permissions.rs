@@ -35,6 +35,8 @@ const PATHS_FOR_AGENT_ADMINS: [&str; 2] = ["/v1/cluster/status", "/v1/cluster/ca
 /// The public routes of the API that show nothing of the catalog.
 const PATHS_FOR_ALL: [&str; 2] = ["/v1/status/leader", "/v1/openapi.json"];
 const CATALOG: &[Resource] = &[Resource::Service, Resource::Node];
+/// The headers with which reverse proxies name their clients.
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 const BEARER_PREFIX: &[u8] = b"bearer ";
 
 /// How often a change is checked again because the permissions of its client changed at the same time. Before cluster version 5, those of
@@ -48,7 +50,7 @@ pub(crate) fn identify_caller(route: &Route, client: &Client, query: &QueryStrin
     let is_local = match client {
         Client::Link(link) => return Caller::via_link(link.spki_hash, link::parse_permissions(headers)),
         Client::Agent(_) => !headers.contains_key(name::NOT_LOCAL),
-        Client::PlainTcp(_) | Client::Tls(..) | Client::AdminSocket(_) => client.is_on_this_host(),
+        Client::PlainTcp(_) | Client::Tls(..) | Client::AdminSocket(_) => is_from_this_host(client, headers),
     };
     // An agent answers some lookups itself, and asks for the permissions of their clients.
     let is_lookup = listed_resources(route) == CATALOG || route.permission == RequiredPermission::AgentConnection;
@@ -57,6 +59,11 @@ pub(crate) fn identify_caller(route: &Route, client: &Client, query: &QueryStrin
         Some(host) if has_host_mark(headers) => caller.acting_for(Arc::clone(&host.token_id)),
         Some(_) | None => caller,
     }
+}
+
+/// Returns whether a request began on this host. A reverse proxy on this host also connects from a loopback address.
+pub(crate) fn is_from_this_host(client: &Client, headers: &HeaderMap) -> bool {
+    client.is_on_this_host() && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
 /// Returns whether a request on an agent acts for the applications of the host. A client that sends a token gets only what that allows.
@@ -78,7 +85,7 @@ pub(crate) fn listed_resources(route: &Route) -> &'static [Resource] {
 
 /// Returns the headers with the mark by which servers recognize that a client of an agent is on another host, if the request needs it.
 pub(crate) fn with_remote_mark(node: &NodeState<'_>, client: &Client, headers: &HeaderMap) -> Option<Box<HeaderMap>> {
-    if !matches!(node, NodeState::Agent(_)) || client.is_on_this_host() {
+    if !matches!(node, NodeState::Agent(_)) || is_from_this_host(client, headers) {
         return None;
     }
     let mut headers = Box::new(headers.clone());

@@ -127,7 +127,7 @@ pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiR
 
 async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest<'_>, body: &[u8]) -> ApiResult {
     let mut changes = RequestedChange::from_request(request.uri, body)?;
-    if !request.client.is_on_this_host() {
+    if !permissions::is_from_this_host(request.client, request.headers) {
         changes.iter_mut().for_each(RequestedChange::mark_as_from_other_host);
     }
     if let Some(result) = try_apply_now(node, request, &changes).await {

@@ -114,6 +114,18 @@ fn assert_table(cluster: &Cluster) {
 
     let lookup = |token: &str| on_loopback(cluster, 1, token, "GET /v1/health/service/web-hush", "").text();
     assert!([lookup(""), lookup(&token)].iter().all(|text| text.contains("ttl-hush") && !text.contains(OUTPUT)));
+    let neighbor = konsulctl::run_ok(server, "acl token create --keys other/ --service other");
+    assert!(!lookup(&neighbor).contains(OUTPUT));
+    let operator = konsulctl::run_ok(server, "acl token create --allow operator:read");
+    assert!(lookup(&operator).contains(OUTPUT));
+    for number in [1, cluster.nodes.len() + 1] {
+        let through_proxy = || {
+            cluster.net().enter(number);
+            let mut client = Http::new((Ipv4Addr::LOCALHOST, 8500).into()).without_sudo();
+            client.request_with("GET", "/v1/catalog/services", "X-Forwarded-For: 192.0.2.1\r\n", b"").unwrap()
+        };
+        assert_eq!(std::thread::scope(|scope| scope.spawn(through_proxy).join().unwrap()).status, 403);
+    }
     let application = konsulctl::run_ok(server, "acl token create --service web-hush");
     assert!(lookup(&application).contains(OUTPUT));
     let probe = json!({ "Name": "web-hush", "ID": "probe", "Check": { "TCP": "localhost:8500", "Interval": "1s" } });
