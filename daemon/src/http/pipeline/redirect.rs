@@ -23,7 +23,17 @@ pub(super) fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8])
     if is_refused {
         return Some(ApiError::BadPath.to_response(false));
     }
+    // With an empty variable in `tenants/$id/`, a client that follows the redirect would delete all tenants.
+    if is_recursive_delete(parts) {
+        let text = "a prefix with `//`, `.` or `..` is deleted only with `?literal`; nothing was deleted";
+        return Some(ApiError::bad_request(text.to_owned()).to_response(false));
+    }
     cleaned_path.map(|path| permanent_redirect(parts, &path))
+}
+
+fn is_recursive_delete(parts: &Parts) -> bool {
+    let recurses = || QueryString::parse(parts.uri.query()).and_then(|query| query.boolean("recurse"));
+    parts.method == Method::DELETE && matches!(recurses(), Ok(Some(true)))
 }
 
 /// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and
@@ -95,6 +105,17 @@ mod tests {
         assert_eq!(with_trailing_slash(b"/v1/kv"), b"/v1/kv/");
         let response = permanent_redirect(&request_parts("GET", "/ui"), &with_trailing_slash(b"/ui"));
         assert_eq!(response.headers()[LOCATION], "ui/", "relative, for proxies that add a path");
+    }
+
+    #[test]
+    fn a_recursive_delete_is_not_redirected_to_another_prefix() {
+        for (uri, expected) in
+            [("/v1/kv/tenants//?recurse", 400), ("/v1/kv/a/../?recurse=1", 400), ("/v1/kv/a//b?recurse=false", 301)]
+        {
+            let parts = request_parts("DELETE", uri);
+            let response = unclean_path_response(true, &parts, parts.uri.path().as_bytes()).unwrap();
+            assert_eq!(response.status().as_u16(), expected, "{uri}");
+        }
     }
 
     #[test]
