@@ -1,8 +1,9 @@
 //! Reads the definitions in files, by which the administrator of this host registers services and checks.
 //!
 //! An invalid file is skipped as a whole. A definition that cannot work, such as one with a port in its address or with
-//! a repeated member, is skipped alone, and keeps the form that it has in the catalog. A check whose `service_id` no
-//! service has waits until an application registers that service.
+//! a repeated member, is skipped alone, and keeps the form that it has in the catalog. So are both definitions if two
+//! files use one id, because either file may be the copy. A check whose `service_id` no service has waits until an
+//! application registers that service.
 
 use super::definition::{CheckDefinition, DefinitionFile, DefinitionFileError, InFile, Probe, ServiceDefinition};
 use super::skipped_files::looks_like_definitions;
@@ -25,8 +26,9 @@ pub struct Definitions {
     place_by_check: HashMap<String, (PathBuf, usize)>,
     /// Files that seem to have definitions, but are not read because of their names.
     skipped_paths: Vec<PathBuf>,
-    /// Services and checks by type and id, and the programs that checks run. Each file is compared with the files before it.
-    defined_ids: HashSet<String>,
+    /// The first file that defines each service and check, by type and id.
+    path_by_id: HashMap<String, PathBuf>,
+    /// The programs that checks run.
     script_commands: HashSet<Vec<String>>,
 }
 
@@ -145,7 +147,7 @@ impl Definitions {
     }
 
     fn add(&mut self, path: &Path, parsed: Result<DefinitionFile, DefinitionFileError>) {
-        let file = match parsed.and_then(|file| self.claim_ids(&file).map(|()| file)) {
+        let file = match parsed.and_then(|file| check_ids(&file).map(|()| file)) {
             Ok(file) => file,
             Err(error) => return self.add_error(path, error),
         };
@@ -159,14 +161,14 @@ impl Definitions {
         if let Some(error) = file.repeated_member {
             self.add_error(path, error);
         }
-        for InFile { definition, mistake, .. } in file.services {
-            match mistake {
+        for InFile { definition, line, mistake } in file.services {
+            match self.claim_ids(service_and_check_ids(&definition), path, line).or(mistake) {
                 Some(error) => self.add_error(path, error),
                 None => drop(self.services.insert(lowercase_id(&definition.id), definition)),
             }
         }
         for InFile { definition, line, mistake } in file.checks {
-            if let Some(error) = mistake {
+            if let Some(error) = self.claim_ids(vec![check_id(&definition)], path, line).or(mistake) {
                 self.add_error(path, error);
                 continue;
             }
@@ -175,28 +177,20 @@ impl Definitions {
         }
     }
 
-    /// Records all ids of a file, or none if one of them is reserved or taken.
-    fn claim_ids(&mut self, file: &DefinitionFile) -> Result<(), DefinitionFileError> {
-        let services = file.services.iter().map(|service| (service.line, service_and_check_ids(&service.definition)));
-        let checks =
-            file.checks.iter().map(|check| (check.line, vec![format!("check {}", lowercase_id(&check.definition.id))]));
-        let mut ids_in_file = HashSet::new();
-        for (line, ids) in services.chain(checks) {
-            for id in ids {
-                if RESERVED_IDS.contains(&id.as_str()) {
-                    let why =
-                        format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
-                    return Err(DefinitionFileError { line, why });
-                }
-                if self.defined_ids.contains(&id) || ids_in_file.contains(&id) {
-                    let why = format!("the id of the {id} is defined twice; change one of them");
-                    return Err(DefinitionFileError { line, why });
-                }
-                ids_in_file.insert(id);
-            }
+    /// Records the ids of a definition. If an earlier file has one of them, withdraws its definition, and returns the mistake.
+    fn claim_ids(&mut self, ids: Vec<String>, path: &Path, line: usize) -> Option<DefinitionFileError> {
+        let mut mistake = None;
+        for id in ids {
+            let Some(other) = self.path_by_id.get(&id) else {
+                self.path_by_id.insert(id, path.to_owned());
+                continue;
+            };
+            let why = format!("the id of the {id} is defined twice, also in {}; change one of them", other.display());
+            mistake.get_or_insert(DefinitionFileError { line, why });
+            self.services.retain(|_, service| !service_and_check_ids(service).contains(&id));
+            self.checks.retain(|_, check| check_id(check) != id);
         }
-        self.defined_ids.extend(ids_in_file);
-        Ok(())
+        mistake
     }
 
     /// Refuses each check whose `service_id` is only the name of a service. It would wait forever, while that service counts as healthy.
@@ -206,7 +200,7 @@ impl Definitions {
         for (id, check) in std::mem::take(&mut self.checks) {
             let service_id = lowercase_id(&check.service_id);
             match id_by_name.get(&service_id) {
-                Some(meant) if !self.defined_ids.contains(&format!("service {service_id}")) => {
+                Some(meant) if !self.path_by_id.contains_key(&format!("service {service_id}")) => {
                     let (path, line) = self.place_by_check[&id].clone();
                     let why = format!(
                         "{:?} is the name of a service; `service_id` takes its id, {meant:?}",
@@ -240,8 +234,32 @@ pub(super) fn lowercase_id(id: &str) -> String {
     id.to_ascii_lowercase()
 }
 
+/// Refuses a file that uses a reserved id, or one id twice.
+fn check_ids(file: &DefinitionFile) -> Result<(), DefinitionFileError> {
+    let services = file.services.iter().map(|service| (service.line, service_and_check_ids(&service.definition)));
+    let checks = file.checks.iter().map(|check| (check.line, vec![check_id(&check.definition)]));
+    let mut ids_in_file = HashSet::new();
+    for (line, ids) in services.chain(checks) {
+        for id in ids {
+            if RESERVED_IDS.contains(&id.as_str()) {
+                let why = format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
+                return Err(DefinitionFileError { line, why });
+            }
+            if let Some(id) = ids_in_file.replace(id) {
+                let why = format!("the id of the {id} is defined twice; change one of them");
+                return Err(DefinitionFileError { line, why });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_id(check: &CheckDefinition) -> String {
+    format!("check {}", lowercase_id(&check.id))
+}
+
 fn service_and_check_ids(service: &ServiceDefinition) -> Vec<String> {
-    let checks = service.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
+    let checks = service.checks.iter().map(check_id);
     std::iter::once(format!("service {}", lowercase_id(&service.id))).chain(checks).collect()
 }
 
@@ -277,12 +295,14 @@ mod tests {
             write(left_behind, b"{");
         }
         let definitions = Definitions::read(dir.path());
-        assert_eq!(definitions.services.keys().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(definitions.services.keys().collect::<Vec<_>>(), ["b"], "two files define the id a");
         let mistakes: Vec<String> = definitions.errors.iter().map(ToString::to_string).collect();
         let place = dir.path().display();
         let expected = [
             format!("{place}/c.hcl:3: unknown field `prot`"),
-            format!("{place}/d.json:1: the id of the service a is defined twice; change one of them"),
+            format!(
+                "{place}/d.json:1: the id of the service a is defined twice, also in {place}/a.json; change one of them"
+            ),
             format!(
                 "{place}/e.json:1: the id check serfhealth is reserved for this host as a member of the cluster; use another `id`"
             ),
