@@ -22,7 +22,8 @@ const CHECKS_PER_WRITE: usize = 128;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Scope<'s> {
     Everything,
-    /// Those that clients have written through the catalog. The host is an agent of this cluster, and has registered what it runs.
+    /// Those that clients have written through the catalog. The host has registered what it runs: it is an agent of this
+    /// cluster, or another machine with the archived name.
     CatalogRows,
     /// The instances that clients have registered of the services with these names, which are in lower case.
     Services(&'s [String]),
@@ -127,7 +128,9 @@ async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Res
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let is_agent = consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
-    let scope = if is_agent.map_err(archive_read_error)? { Scope::CatalogRows } else { Scope::Everything };
+    let is_agent = is_agent.map_err(archive_read_error)?;
+    let is_other_machine = have_different_addresses(&archived, &now).map_err(archive_decode_error)?;
+    let scope = if is_agent || is_other_machine { Scope::CatalogRows } else { Scope::Everything };
     let missing = missing_registrations(&archived, &now, scope).map_err(archive_decode_error)?;
     let mut added = AddedRegistrations::default();
     for registration in missing {
@@ -136,6 +139,11 @@ async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Res
         propose_ignoring_refusal(consensus, &CatalogWrite::Register(registration)).await?;
     }
     Ok(added)
+}
+
+fn have_different_addresses(archived: &HostRows, current: &HostRows) -> Result<bool, DecodeError> {
+    let both = archived.node()?.zip(current.node()?);
+    Ok(both.is_some_and(|(then, now)| then.value.address != now.value.address))
 }
 
 /// Returns whether a registration is restored. Those that the leader makes for members are not: it makes them again itself.

@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use konsul_replication::watch::{Topic, Watch, Watches};
-use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, StateError, View, WatchKind};
+use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, Node, NotApplied, StateError, View, WatchKind};
 use sha2::{Digest as _, Sha256};
 use std::error::Error;
 
@@ -20,6 +20,11 @@ pub trait Catalog: Send + Sync {
 
     /// Returns whether the rows of other hosts can be read.
     fn can_read_other_hosts(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the row with the name of this host describes it, and not an earlier host with that name.
+    fn is_own_row(&self, _node: &Node<'_>) -> bool {
         true
     }
 

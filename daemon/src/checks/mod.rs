@@ -358,7 +358,8 @@ impl HostChecks {
         let wait = async {
             loop {
                 let host = self.selected_rows(part).await?;
-                if host.node()?.is_some() {
+                // The leader may remove what is registered with an earlier host of this name.
+                if host.node()?.is_some_and(|row| self.shared.host_catalog.catalog.is_own_row(&row.value)) {
                     return Ok(host);
                 }
                 changes.next().await;

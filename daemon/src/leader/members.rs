@@ -3,6 +3,9 @@
 //!
 //! The health of a member is derived from autopilot's contact times, which exclude the time when the leader itself was isolated. A
 //! new leader does not change the health of a member until the member has answered, or has been silent for long enough.
+//!
+//! A new member takes over the rows of an earlier host with its name. At the same address it is the same machine, whose applications still
+//! run. At another address it loses what applications have registered with that host.
 
 use super::member_addresses::MemberAddressPoller;
 use super::{LeaderDeps, Report, ServerReport};
@@ -14,8 +17,8 @@ use konsul_replication::raft::{Consensus, Consistency, node_uuid};
 use konsul_replication::raft_types::NodeInfo;
 use konsul_replication::telemetry::chain;
 use konsul_state::{
-    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Locality, Node, Registration, RegistrationOrigin,
-    SERF_HEALTH, Service, StateError, StringPairs, View,
+    CatalogWrite, Check, CheckReport, CheckStatus, DecodeError, Deregistration, HostRows, Locality, Node, Registration,
+    RegistrationOrigin, SERF_HEALTH, Service, StateError, StringPairs, View,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -119,23 +122,9 @@ impl MemberRegistrar {
             consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
             self.has_caught_up = true;
         }
-        let cluster_id = consensus.identity().cluster_id;
         self.address_poller.refresh(&self.deps.address_resolver, &report.servers);
         for server in report.servers.iter().filter(|server| !is_replaced(server, &report.servers)) {
-            let mut host = DesiredHost::from_report(server, cluster_id, self.deps.config.critical_after);
-            let update = read_state(&consensus, |view| {
-                let known = CatalogRows::read(view, &host.name)?;
-                host.set_address(self.address_poller.wanted_address(server.id), &known);
-                host.needed_update(&known)
-            });
-            if let Some(update) = update? {
-                tracing::info!(
-                    member = host.name,
-                    status = update.status.api_name(),
-                    "the member was registered in the catalog"
-                );
-                host.propose_update(&consensus, &update).await?;
-            }
+            self.register_member(server).await?;
         }
         let members: BTreeSet<String> = report.servers.iter().map(|server| server.name.to_ascii_lowercase()).collect();
         if self.names_at_last_cleanup.as_ref() != Some(&members) {
@@ -143,6 +132,42 @@ impl MemberRegistrar {
             self.names_at_last_cleanup = Some(members);
         }
         Ok(())
+    }
+
+    /// Writes the rows of one member if they differ from the catalog.
+    async fn register_member(&self, server: &ServerReport) -> Result<(), String> {
+        let consensus = &self.deps.consensus;
+        let cluster_id = consensus.identity().cluster_id;
+        let mut host = DesiredHost::from_report(server, cluster_id, self.deps.config.critical_after);
+        let wanted_address = self.address_poller.wanted_address(server.id);
+        let mut other_machine = HostRows::default();
+        let update = read_state(consensus, |view| {
+            let known = CatalogRows::read(view, &host.name)?;
+            host.set_address(wanted_address, &known);
+            if host.replaces_other_machine(&known) {
+                other_machine = view.host_rows(&host.name)?;
+            }
+            host.needed_update(&known)
+        });
+        let Some(update) = update? else { return Ok(()) };
+        let removals = removals_of_api_registrations(&host.name, &other_machine).map_err(|error| chain(&error))?;
+        if !removals.is_empty() && wanted_address == DesiredCatalogAddress::Unknown {
+            // The member has not named its address yet. With `node.address`, it may still have that of the earlier host.
+            return host.mark_earlier_host_critical(consensus, &update).await;
+        }
+        // The removals come first, because the update erases the address by which the next leader would repeat them.
+        for removal in removals {
+            propose(consensus, &CatalogWrite::Deregister(removal)).await?;
+            tracing::info!(
+                member = host.name,
+                service = removal.service_id,
+                check = removal.check_id,
+                "a registration of an earlier host with this name was removed"
+            );
+        }
+        let status = update.status.api_name();
+        tracing::info!(member = host.name, status, "the member was registered in the catalog");
+        host.propose_update(consensus, &update).await
     }
 
     /// Deregisters the hosts of former members.
@@ -161,6 +186,25 @@ impl MemberRegistrar {
 /// only one of them.
 fn is_replaced(server: &ServerReport, servers: &[ServerReport]) -> bool {
     servers.iter().any(|other| other.id > server.id && other.name.eq_ignore_ascii_case(&server.name))
+}
+
+/// Returns the removals of the services and host checks that clients have registered with this host. A host removes those of files itself.
+fn removals_of_api_registrations<'r>(
+    node: &'r str,
+    rows: &'r HostRows,
+) -> Result<Vec<Deregistration<'r>>, DecodeError> {
+    let mut removals = Vec::new();
+    for service in rows.services()?.into_iter().map(|row| row.value) {
+        if service.origin == RegistrationOrigin::Agent {
+            removals.push(Deregistration { node, service_id: service.id, check_id: "" });
+        }
+    }
+    for check in rows.checks()?.into_iter().map(|row| row.value) {
+        if check.origin == RegistrationOrigin::Agent && check.service_id.is_empty() {
+            removals.push(Deregistration { node, service_id: "", check_id: check.id });
+        }
+    }
+    Ok(removals)
 }
 
 /// Reads from the state.
@@ -278,6 +322,17 @@ impl DesiredHost {
         }
     }
 
+    fn has_other_id(&self, node: &Node<'_>) -> bool {
+        !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid)
+    }
+
+    /// Returns whether the rows are those of an earlier host with this name and another address.
+    fn replaces_other_machine(&self, known: &CatalogRows<'_>) -> bool {
+        // A host that is absent since a restore or a recovery has no id, and a check that no leader has written.
+        let is_absent = known.check.as_ref().is_some_and(|check| check.origin != RegistrationOrigin::Cluster);
+        known.node.as_ref().is_some_and(|node| (is_absent || self.has_other_id(node)) && node.address != self.address)
+    }
+
     fn node_row<'k>(&'k self, client_fields: &'k ClientOwnedFields) -> Node<'k> {
         let address = self.address.as_str();
         let tagged: StringPairs<'_> = match address.parse() {
@@ -325,22 +380,25 @@ impl DesiredHost {
         if is_same_host && is_same_service && is_same_check {
             return Ok(None);
         }
-        let has_other_id =
-            known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
-        // An earlier host with this name has to be marked as critical first, unless it already is: see `propose_update`.
+        let has_other_id = known.node.as_ref().is_some_and(|node| self.has_other_id(node));
+        // An earlier host with this name has to be marked as critical first, unless it already is.
         let replaces_node_id = has_other_id && known_status.is_some_and(|status| status != CheckStatus::Critical);
         let client_fields = if is_same_host { None } else { Some(client_fields) };
         Ok(Some(HostUpdate { status, replaces_node_id, client_fields }))
     }
 
-    pub(super) async fn propose_update(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {
-        if update.replaces_node_id {
-            // This ends the sessions of the earlier member and keeps its services: it is the same host with another node id. No
-            // other member can take the name of a host that is alive.
-            let output = "another host took its place";
-            let report = CheckReport { node: &self.name, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
-            propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
+    /// Ends the sessions of an earlier host with this name, and frees the name, which no other host can take while that one is alive.
+    async fn mark_earlier_host_critical(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {
+        if !update.replaces_node_id {
+            return Ok(());
         }
+        let output = "another host took its place";
+        let report = CheckReport { node: &self.name, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
+        propose(consensus, &CatalogWrite::ReportCheck(report)).await
+    }
+
+    pub(super) async fn propose_update(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {
+        self.mark_earlier_host_critical(consensus, update).await?;
         let nothing = ClientOwnedFields::default();
         let registration = Registration {
             node: self.node_row(update.client_fields.as_ref().unwrap_or(&nothing)),
@@ -434,6 +492,27 @@ mod tests {
         let mut other = catalog_rows(&host, CheckStatus::Passing);
         other.node.as_mut().unwrap().id = "40e4a748-2192-161a-0510-9bf59fe950b5";
         assert!(host.needed_update(&other).unwrap().unwrap().replaces_node_id);
+    }
+
+    #[test]
+    fn only_an_earlier_host_with_another_address_is_another_machine() {
+        use RegistrationOrigin::{Catalog, Cluster};
+        let host = host(true, 0);
+        for (id, origin, address, expected) in [
+            ("earlier", Cluster, "10.0.0.9", true),
+            ("earlier", Cluster, "10.0.0.2", false),
+            // Absent since a restore.
+            ("", Catalog, "10.0.0.9", true),
+            ("", Catalog, "10.0.0.2", false),
+            // The member has moved with its data.
+            (host.uuid.as_str(), Cluster, "10.0.0.9", false),
+            ("", Cluster, "10.0.0.9", false),
+        ] {
+            let node = Some(Node { name: "n2", id, address, ..Node::default() });
+            let check = Some(Check { origin, ..host.check_row(CheckStatus::Critical) });
+            let known = CatalogRows { node, service: None, check };
+            assert_eq!(host.replaces_other_machine(&known), expected, "{known:?}");
+        }
     }
 
     #[test]

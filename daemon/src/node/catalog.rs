@@ -4,8 +4,8 @@ use crate::checks::{
     Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, subscribe, subscribe_to_health,
 };
 use futures_util::future::BoxFuture;
-use konsul_replication::raft::{Consensus, Consistency, ProposeError, ReadError};
-use konsul_state::{CatalogWrite, HostRows, StateError, View};
+use konsul_replication::raft::{Consensus, Consistency, ProposeError, ReadError, node_uuid};
+use konsul_state::{CatalogWrite, HostRows, Node, StateError, View};
 use std::time::Duration;
 
 /// How long this node may take to apply a committed write. It takes milliseconds, unless this node is far behind.
@@ -58,6 +58,11 @@ impl Catalog for LocalCatalog {
         part: &'c RowSelection,
     ) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(self.read(move |view| part.read(view, name)))
+    }
+
+    fn is_own_row(&self, node: &Node<'_>) -> bool {
+        let identity = self.consensus.identity();
+        node.id.eq_ignore_ascii_case(&node_uuid(identity.cluster_id, identity.node_id))
     }
 
     fn has_leader(&self) -> bool {

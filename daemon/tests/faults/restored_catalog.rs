@@ -141,3 +141,41 @@ fn an_agent_that_joins_a_restored_cluster_registers_what_it_was_running() {
     assert_eq!(restore(server, "?allow-cluster-change", &backup).services, 0);
     assert_eq!(instances(server, "worker").len(), passing.len() + 2);
 }
+
+#[test]
+fn a_new_server_inherits_the_services_of_its_namesake_only_at_the_same_address() {
+    let cluster = Cluster::start(3);
+    let [first, same, moved] = cluster.nodes.as_slice() else { panic!("three servers") };
+    let wait_instances = |expected: &[&str]| {
+        wait_until(&format!("the instances are {expected:?}"), || {
+            let found = instances(first, "worker");
+            ensure(found == expected, format!("{found:?}"))
+        });
+    };
+    register(same, &worker("same"));
+    register(moved, &worker("moved"));
+    let (_, backup) = archive(first, "");
+    moved.replace_in_config(&format!("{}:8300", moved.http.ip()), &format!("{}:8300", cluster.other_address(3)));
+
+    let join = format!("cluster join {}", konsulctl::run_ok(first, "cluster generate-token --uses 2"));
+    for server in [same, moved] {
+        server.kill9();
+        server.wipe();
+        server.start();
+        server.wait_joinable();
+        wait_until("the old server is silent, and the new one joins", || {
+            let output = konsulctl::run(server, &join);
+            ensure(output.status.success(), format!("{output:?}"))
+        });
+        register(server, &worker("new"));
+        cluster.wait_healthy();
+    }
+    wait_instances(&["new", "new", "same"]);
+
+    cluster.nodes.iter().for_each(Node::kill9);
+    cluster.nodes.iter().for_each(Node::wipe);
+    cluster.init_and_join();
+    restore(first, "?allow-cluster-change", &backup);
+    cluster.wait_healthy();
+    wait_instances(&["same"]);
+}
