@@ -268,11 +268,33 @@ fn followers_that_accept_no_new_connections_are_named_and_prevent_a_restart() {
         refuse_new_connections(&cluster, *at);
     }
     followers.iter().for_each(|at| wait_firewall_reported(leader, &cluster.nodes[*at]));
+    wait_firewall_prevents_restart(leader);
+}
+
+fn wait_firewall_prevents_restart(server: &Node) {
     wait_until("the restart is refused", || {
-        let output = konsulctl::run(leader, "cluster can-restart");
+        let output = konsulctl::run(server, "cluster can-restart");
         let verdict = String::from_utf8_lossy(&output.stdout);
         ensure(verdict.starts_with("no: after a restart, the servers could not connect to"), verdict)
     });
+}
+
+#[test]
+fn followers_that_cannot_reach_each_other_are_named_and_prevent_a_restart() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 3, net: true, ..Options::default() });
+    let leader = &cluster.nodes[cluster.leader()];
+    let [one, other] = cluster.followers()[..] else { panic!("two followers") };
+    cluster.net().cut(&[(one + 1, other + 1), (other + 1, one + 1)]);
+    let fault = format!("{} cannot communicate with {}", cluster.nodes[one].name, cluster.nodes[other].name);
+    wait_until(&fault, || {
+        attempt(leader, "GET", "/v1/cluster/problems", b"").and_then(|found| ensure(found.contains(&fault), found))
+    });
+    wait_firewall_prevents_restart(leader);
+    cluster.net().heal();
+    wait_until("the fault ends", || headline(leader).and_then(|text| ensure(text == "Everything works", text)));
 }
 
 #[test]

@@ -60,8 +60,13 @@ pub(super) async fn probe_via(replica: &Replica, from: &Peer, to: u64) -> Result
 /// Handles that request.
 pub(super) async fn probe_for_peer(replica: &Replica, id: u64) -> PeerResult<IsReached> {
     let peer = replica.peer(id).ok_or_else(|| PeerRefusal::UnreadableRequest(format!("there is no member {id}")))?;
+    Ok(IsReached(reaches_on_new_connection(replica, peer).await))
+}
+
+/// Returns whether a member answers a padded probe of this node over a new connection.
+pub(super) async fn reaches_on_new_connection(replica: &Replica, peer: Peer) -> bool {
     let limit = NEW_CONNECTION_TIMEOUT + network_time(replica);
-    Ok(IsReached(responds_on_new_connection(replica, peer, padded_probe(), limit).await))
+    responds_on_new_connection(replica, peer, padded_probe(), limit).await
 }
 
 /// Sends a request to the present address of a member, over a connection of its own.
