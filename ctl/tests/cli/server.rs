@@ -221,7 +221,8 @@ async fn handle(request: Request<Incoming>, shared: Arc<Shared>) -> Result<HttpR
         return Ok(if code == 500 { refusal(code, why, ErrorReason::AgentCutOff) } else { text(code, why) });
     }
     let is_stale = param(&query, "stale").is_some();
-    let needs_leader = (path.starts_with("/v1/kv/") && !is_stale) || path == "/v1/txn" || path == "/v1/batch";
+    let needs_leader = (path.starts_with("/v1/kv/") && !is_stale)
+        || ["/v1/txn", "/v1/batch", "/v1/cluster/compare"].contains(&path.as_str());
     if is_leaderless && needs_leader && holds {
         return std::future::pending().await;
     }

@@ -1,14 +1,16 @@
 //! `snapshot save`, `restore` and `inspect`.
 
 use super::{
-    run::{assert_code, run, stderr, stdout},
+    run::{assert_code, konsulctl, run, stderr, stdout},
     server::Server,
 };
 use flate2::{Compression, write::GzEncoder};
+use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest as _, Sha256};
 use std::{
     fs,
     io::{self, Read as _},
+    process::Stdio,
 };
 
 const META: &[u8] = br#"{"Version":1,"ID":"2-508-1","Index":508,"Term":2,"Size":9}"#;
@@ -51,6 +53,23 @@ fn a_saved_snapshot_is_verified_inspected_and_restored_byte_for_byte() {
     assert!(server.with(|s| s.snapshot.is_empty()));
     assert_code(&run(&server, dir.path(), &["snapshot", "restore", "b.snap", "--yes", "--no-backup"]), 0);
     assert!(server.with(|s| s.snapshot == bytes));
+}
+
+#[test]
+fn ctrl_c_after_the_keys_were_replaced_does_not_report_a_failed_restore() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
+    fs::write(dir.path().join("b.snap"), archive(b"the state", b"the state")).expect("write");
+    // The comparison never ends.
+    server.with(|s| s.is_leaderless = true);
+    server.with(|s| s.waits_for_leader = true);
+    let mut command = konsulctl(&server, dir.path());
+    command.args(["snapshot", "restore", "b.snap", "--yes", "--no-backup"]);
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run");
+    server.wait_until(|s| s.requests.iter().any(|request| request.contains("/v1/cluster/compare")));
+    kill_process(Pid::from_child(&child), Signal::INT).expect("kill");
+    let output = child.wait_with_output().expect("wait");
+    assert_code(&output, 7);
+    assert!(stderr(&output).contains("the archive was restored"), "{}", stderr(&output));
 }
 
 /// Returns a small archive with a file name of 64 MiB, compressed to some KB.

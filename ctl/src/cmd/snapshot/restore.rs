@@ -26,7 +26,6 @@ use crate::{
     context::Context,
     exit::{Exit, precondition_error, usage_error},
     format::shell,
-    host::interrupt::fail_on_ctrl_c,
     output::count_with_noun,
     precondition,
     terminal::prompt,
@@ -255,8 +254,7 @@ async fn restore_all(readable: &ArchiveFile, args: &RestoreArgs, context: &Conte
     let restored = replace_state(readable, how, context).await?;
 
     let mut hosts = HostsAfterRestore::default();
-    // Since the restore, Ctrl-C no longer ends the process by itself.
-    let checked = fail_on_ctrl_c(Box::pin(hosts.fetch(context))).await;
+    let checked = hosts.fetch(context).await;
     let outcome = RestoreOutcome { restored: &restored, backup: backup.as_ref(), hosts: &hosts };
     context.output.print_result(&outcome, || {
         // Without --yes, the summary was printed before the question, so only the outcome follows.

@@ -5,6 +5,7 @@ use crate::{
     cmd::compare,
     context::Context,
     exit::{Exit, ExitError},
+    host::interrupt::fail_on_ctrl_c,
 };
 use konsul_api::cluster::StateComparisonResponse;
 use serde::Serialize;
@@ -20,11 +21,15 @@ pub(super) struct HostsAfterRestore {
 impl HostsAfterRestore {
     /// Asks for the agents, and compares the servers. A member stays `None` if its request fails.
     pub(super) async fn fetch(&mut self, context: &Context) -> anyhow::Result<()> {
-        match silent_agents::fetch_names(context).await {
-            Ok(silent) => self.silent_agents = Some(silent),
-            Err(error) => context.output.warn(&format!("It is unknown whether all agents reach a server: {error}")),
-        }
-        let compared = compare::compare_states(context).await.map_err(|error| {
+        let requests = async {
+            match silent_agents::fetch_names(context).await {
+                Ok(silent) => self.silent_agents = Some(silent),
+                Err(error) => context.output.warn(&format!("It is unknown whether all agents reach a server: {error}")),
+            }
+            compare::compare_states(context).await
+        };
+        // Since the restore, Ctrl-C no longer ends the process by itself.
+        let compared = fail_on_ctrl_c(Box::pin(requests)).await.map_err(|error| {
             partly_done(&format!("the servers could not be compared: {error:#}. Run `konsulctl cluster compare`"))
         });
         require_same_state(self.comparison.insert(compared?))
