@@ -1,9 +1,10 @@
 //! Access control of an archive. When a new cluster replaces a lost one, it restores the access control before the keys, so that data that
 //! was protected is never readable without a token. The objects that the new cluster already has stay, unless the archive
-//! has one with the same name or secret, or has revoked that secret.
+//! has one with the same name or secret, or has revoked that secret. A cluster that is in use keeps its own access control.
 
 use super::restore::RestoreError;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use konsul_api::number::to_u64;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{
@@ -16,12 +17,16 @@ use std::collections::BTreeSet;
 const CONCURRENT_WRITES_MAX: usize = 64;
 /// Followed by the id of a cluster whose access control was restored here. The record has no content.
 const RESTORED_KEY_PREFIX: &[u8] = b"restored-acl/";
+/// Konsul's own services write these keys as soon as a cluster is formed.
+const OWN_KEYS_PREFIX: &[u8] = b"konsul/";
 
 /// The decision of a restore about the access control of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AclRestorePlan {
     /// Changes nothing: the archive has no access control, or an older state of what this cluster has.
     NothingToRestore,
+    /// Changes nothing, because this cluster is in use. It lacks this many tokens of the archive.
+    KeepOwn { tokens: u64 },
     /// Changes nothing, because all of these tokens of another cluster are valid here, as after an earlier restore.
     AlreadyRestored { tokens: u64 },
     /// Omits this many tokens of the archive, because they may have been revoked since an earlier restore.
@@ -32,7 +37,7 @@ pub enum AclRestorePlan {
 
 impl AclRestorePlan {
     /// Decides what a restore does with the access control of an archive. It is restored only from the archive of another cluster
-    /// (`is_of_other`), and only once, so that a second restore undoes no later change.
+    /// (`is_of_other`), only into a cluster that is not in use, and only once, so that a second restore undoes no later change.
     pub fn decide(archive: &View, here: &View, is_of_other: bool, now_ms: u64) -> Result<AclRestorePlan, StateError> {
         if !is_of_other || !has_access_control(archive)? {
             return Ok(AclRestorePlan::NothingToRestore);
@@ -51,13 +56,16 @@ impl AclRestorePlan {
                 missing += 1;
             }
         }
-        if here.cluster_record(&restored_key(archive)?)?.is_none() {
+        let was_restored = here.cluster_record(&restored_key(archive)?)?.is_some();
+        if was_restored && missing == 0 {
+            Ok(AclRestorePlan::AlreadyRestored { tokens })
+        } else if was_restored {
+            Ok(AclRestorePlan::SkipArchivedTokens { tokens: missing })
+        } else if is_in_use(here)? {
+            Ok(AclRestorePlan::KeepOwn { tokens: missing })
+        } else {
             // This includes the tokens that an interrupted restore has written.
             Ok(AclRestorePlan::Restore { mode: stricter_mode(archive, here)?, tokens })
-        } else if missing == 0 {
-            Ok(AclRestorePlan::AlreadyRestored { tokens })
-        } else {
-            Ok(AclRestorePlan::SkipArchivedTokens { tokens: missing })
         }
     }
 
@@ -67,6 +75,11 @@ impl AclRestorePlan {
         if archive.acl_mode()? != AclMode::On && here.acl_mode()? == AclMode::On {
             let closed = "the open access of the archive's cluster, so clients need tokens unless you run `konsulctl acl disable`";
             left.push(closed.to_owned());
+        }
+        if matches!(self, AclRestorePlan::KeepOwn { .. }) {
+            let kept = "the archive's access control, because this cluster already holds keys (if it is a new one that \
+                        replaces the archive's, run `konsulctl kv delete --all` and restore again)";
+            left.push(kept.to_owned());
         }
         if let AclRestorePlan::Restore { tokens, .. } = self {
             if tokens > 0 {
@@ -112,6 +125,12 @@ fn revived_tokens(archive: &View, here: &View) -> Result<BTreeSet<[u8; 16]>, Sta
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
+}
+
+/// Whether a cluster has keys of users, and access control of its own for them. Tokens and policies alone do not show that, because
+/// provisioning also creates them in a cluster that replaces a lost one.
+fn is_in_use(view: &View) -> Result<bool, StateError> {
+    Ok(has_access_control(view)? && view.key_count()? > to_u64(view.kv_count(OWN_KEYS_PREFIX, usize::MAX)?))
 }
 
 fn restored_key(archive: &View) -> Result<Vec<u8>, StateError> {

@@ -125,7 +125,17 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
         konsulctl::run_ok(new, line);
     }
     let own = konsulctl::run_ok(new, "acl token create --keys web/");
-    konsulctl::run_ok(new, &format!("snapshot restore {destination} --at-index {index} --allow-cluster-change --yes"));
+    let restore = format!("snapshot restore {destination} --allow-cluster-change --yes --no-backup");
+    // A cluster that is in use neither gains nor loses a token.
+    konsulctl::run_ok(new, "kv put web/color red");
+    let summary = konsulctl::run_ok(new, &restore);
+    assert!(summary.contains("keeps its own policies") && summary.contains("kv delete --all"), "{summary}");
+    assert_eq!(read_status(new, &kept, "web/size"), 403);
+    assert_eq!(read_status(new, early["SecretID"].as_str().unwrap(), "web/size"), 200);
+
+    konsulctl::run_ok(new, "kv delete --all --yes");
+    konsulctl::run_ok(new, "kv put konsul/locks/web n1");
+    konsulctl::run_ok(new, &format!("{restore} --at-index {index}"));
     for token in [&repeated, &kept, &own] {
         assert_eq!(read_status(new, token, "web/size"), 200);
     }

@@ -91,7 +91,7 @@ fn describe_acl_change(done: &RestoreResponse) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(
-            "Access control was restored earlier, and stays as it is. Tokens of the archive that are not valid here: {tokens}"
+            "This cluster keeps its own policies and tokens. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
     let warning = revoked_tokens_warning(done.tokens, &done.archive.created);

@@ -559,6 +559,7 @@ async fn plan_restore(
     let mut acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
+        | AclRestorePlan::KeepOwn { .. }
         | AclRestorePlan::AlreadyRestored { .. }
         | AclRestorePlan::SkipArchivedTokens { .. } => backup::acl_differences(&archived, &current, now_ms)?,
     };
@@ -566,7 +567,7 @@ async fn plan_restore(
     let (access_control, tokens, tokens_left_out) = match acl_plan {
         AclRestorePlan::NothingToRestore => (None, 0, 0),
         AclRestorePlan::AlreadyRestored { tokens } => (None, tokens, 0),
-        AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
+        AclRestorePlan::KeepOwn { tokens } | AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
     let (settings, mut coverage) =
