@@ -1,6 +1,7 @@
 //! Access control of an archive. When a new cluster replaces a lost one, it restores the access control before the keys, so that data that
 //! was protected is never readable without a token. The objects that the new cluster already has stay, unless the archive
-//! has one with the same name or secret, or has revoked that secret. A cluster that is in use keeps its own access control.
+//! has one with the same name or secret. No restore of that archive's cluster, the first or a later one, leaves a token whose secret
+//! either cluster has revoked. A cluster that is in use keeps its own access control unchanged.
 
 use super::restore::RestoreError;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -8,8 +9,8 @@ use konsul_api::number::to_u64;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied,
-    Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer,
+    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl, Encode, Identities,
+    NotApplied, Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer, is_host_accessor,
 };
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ pub enum AclRestorePlan {
     NothingToRestore,
     /// Changes nothing, because this cluster is in use. It lacks this many tokens of the archive.
     KeepOwn { tokens: u64 },
-    /// Changes nothing, because all of these tokens of another cluster are valid here, as after an earlier restore.
+    /// Adds nothing, because all of these tokens of another cluster are valid here, as after an earlier restore.
     AlreadyRestored { tokens: u64 },
     /// Omits this many tokens of the archive, because they may have been revoked since an earlier restore.
     SkipArchivedTokens { tokens: u64 },
@@ -44,6 +45,7 @@ impl AclRestorePlan {
         }
         let mut tokens = 0;
         let mut missing = 0;
+        let mut revoked = 0;
         for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
             // The leader deletes expired tokens, so they are missing soon after a restore.
             if token.accessor == ANONYMOUS_ACCESSOR || has_expired(&token, now_ms) {
@@ -55,6 +57,9 @@ impl AclRestorePlan {
             if !is_valid_here {
                 missing += 1;
             }
+            if here.is_acl_secret_revoked(&token.secret_hash)? {
+                revoked += 1;
+            }
         }
         let was_restored = here.cluster_record(&restored_key(archive)?)?.is_some();
         if was_restored && missing == 0 {
@@ -65,7 +70,17 @@ impl AclRestorePlan {
             Ok(AclRestorePlan::KeepOwn { tokens: missing })
         } else {
             // This includes the tokens that an interrupted restore has written.
-            Ok(AclRestorePlan::Restore { mode: stricter_mode(archive, here)?, tokens })
+            Ok(AclRestorePlan::Restore { mode: stricter_mode(archive, here)?, tokens: tokens - revoked })
+        }
+    }
+
+    /// Whether the cluster gets the access control of the archive's cluster, or got it earlier. That cluster's revocations then apply here.
+    pub fn inherits(self) -> bool {
+        match self {
+            AclRestorePlan::NothingToRestore | AclRestorePlan::KeepOwn { .. } => false,
+            AclRestorePlan::AlreadyRestored { .. }
+            | AclRestorePlan::SkipArchivedTokens { .. }
+            | AclRestorePlan::Restore { .. } => true,
         }
     }
 
@@ -81,15 +96,19 @@ impl AclRestorePlan {
                         replaces the archive's, run `konsulctl kv delete --all` and restore again)";
             left.push(kept.to_owned());
         }
+        let revived = if self.inherits() { revived_tokens(archive, here)?.len() } else { 0 };
+        if revived > 0 {
+            left.push(format!("tokens that the archive's cluster has revoked ({revived}), which the restore deletes"));
+        }
         if let AclRestorePlan::Restore { tokens, .. } = self {
             if tokens > 0 {
                 left.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
             }
-            let revived = revived_tokens(archive, here)?.len();
-            if revived > 0 {
-                left.push(format!(
-                    "revoked tokens that were created again here ({revived}), which the restore deletes"
-                ));
+            for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
+                if here.is_acl_secret_revoked(&token.secret_hash)? {
+                    let accessor = uuid::Uuid::from_bytes(token.accessor);
+                    left.push(format!("token:{accessor}, whose secret this cluster has revoked"));
+                }
             }
             return Ok(left);
         }
@@ -117,10 +136,15 @@ pub(super) fn has_expired(token: &AclToken<'_>, now_ms: u64) -> bool {
     token.expires_ms != 0 && token.expires_ms <= now_ms
 }
 
-/// Returns the accessors of the tokens here whose secrets the cluster of the archive has revoked. Automation may have created them again.
+/// Returns the accessors of the tokens here whose secrets the cluster of the archive has revoked. Automation, or the restore of an older
+/// archive, may have created them again.
 fn revived_tokens(archive: &View, here: &View) -> Result<BTreeSet<[u8; 16]>, StateError> {
-    let secrets = archive.acl_revoked_secrets()?;
-    secrets.iter().filter_map(|secret| here.acl_accessor_of_secret(secret).transpose()).collect()
+    let mut accessors = BTreeSet::new();
+    for secret_hash in archive.acl_revoked_secrets()? {
+        // No restore changes the grants of hosts.
+        accessors.extend(here.acl_accessor_of_secret(&secret_hash)?.filter(|accessor| !is_host_accessor(accessor)));
+    }
+    Ok(accessors)
 }
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
@@ -169,6 +193,13 @@ impl EncodedCommand {
         proposal.encode(&mut bytes);
         EncodedCommand { bytes, cluster_version_min: proposal.cluster_version_min() }
     }
+
+    /// Returns one log entry that makes this change and then the next one.
+    fn followed_by(&self, next: &EncodedCommand) -> EncodedCommand {
+        let mut bytes = Vec::new();
+        Command::Group(vec![self.bytes.as_slice(), next.bytes.as_slice()]).encode(&mut bytes);
+        EncodedCommand { bytes, cluster_version_min: self.cluster_version_min.max(next.cluster_version_min) }
+    }
 }
 
 impl Encode for EncodedCommand {
@@ -193,7 +224,8 @@ impl Proposal for EncodedCommand {
 
     fn convert_outcome(response: Outcome) -> Result<(), NotApplied> {
         match response {
-            Outcome::Written(_) | Outcome::Group(_) => Ok(()),
+            Outcome::Written(_) => Ok(()),
+            Outcome::Group(members) => members.into_iter().try_for_each(Self::convert_outcome),
             other => Err(other.into()),
         }
     }
@@ -233,8 +265,9 @@ impl IdTranslation<'_> {
 /// tokens and settings; then the mode; then the record that all this is done. Each step depends on the one before it.
 fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>; 4], StateError> {
     let ids = IdTranslation { archive, here };
-    let mut definitions: Vec<_> = revived_tokens(archive, here)?.into_iter().map(AclWrite::DeleteToken).collect();
+    let mut definitions = Vec::new();
     let mut dependents = Vec::new();
+    let mut tokens = Vec::new();
     for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
         definitions.push(AclWrite::Policy(AclPolicy { id: ids.policy(policy.id)?, ..policy }));
     }
@@ -250,13 +283,17 @@ fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>
             anonymous = ids.token(token)?;
             continue;
         }
-        // Automation may have created a token with the same secret again.
-        if let Some(twin) = here.acl_accessor_of_secret(&token.secret_hash)?
-            && twin != token.accessor
-        {
-            definitions.push(AclWrite::DeleteToken(twin));
+        if here.is_acl_secret_revoked(&token.secret_hash)? {
+            continue;
         }
-        dependents.push(AclWrite::Token(ids.token(token)?));
+        // Automation may have created a token with the same secret again. One entry replaces it, because after an interruption its
+        // deletion alone would count as a revocation.
+        let twin = here.acl_accessor_of_secret(&token.secret_hash)?.filter(|twin| *twin != token.accessor);
+        let write = EncodedCommand::of(&AclWrite::Token(ids.token(token)?));
+        tokens.push(match twin {
+            Some(twin) => EncodedCommand::of(&AclWrite::DeleteToken(twin)).followed_by(&write),
+            None => write,
+        });
     }
     // If the archive's cluster has enforced nothing, it says nothing about what clients without a token need.
     let mode = stricter_mode(archive, here)?;
@@ -269,20 +306,35 @@ fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>
     if archive.acl_needs_list_level()? {
         dependents.push(AclWrite::RequireListLevel(true));
     }
-    let encode = |changes: Vec<AclWrite<'_>>| changes.iter().map(EncodedCommand::of).collect();
+    let definitions = definitions.iter().map(EncodedCommand::of).collect();
+    let dependents = dependents.iter().map(EncodedCommand::of).chain(tokens).collect();
     let enable = EncodedCommand::of(&EnableAcl { mode, token: anonymous });
     let done = EncodedCommand::of(&WriteClusterRecord { key: &restored_key(archive)?, value: &[], index: 0 });
-    Ok([encode(definitions), encode(dependents), vec![enable], vec![done]])
+    Ok([definitions, dependents, vec![enable], vec![done]])
 }
 
-/// Adds the access control of the archive to that of this cluster.
-pub async fn restore_acl(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
-    let steps = archive.view().and_then(|archive| acl_restore_steps(&archive, &consensus.state().view()?));
-    for changes in steps.map_err(|error| RestoreError::ReadArchive { why: chain(&error) })? {
+/// Returns the steps of a plan that [inherits](AclRestorePlan::inherits). The first one deletes the tokens that the archive has revoked.
+fn steps_of_plan(plan: AclRestorePlan, archive: &View, here: &View) -> Result<Vec<Vec<EncodedCommand>>, StateError> {
+    let deletions = revived_tokens(archive, here)?.into_iter().map(AclWrite::DeleteToken);
+    let mut steps: Vec<Vec<EncodedCommand>> = vec![deletions.map(|deletion| EncodedCommand::of(&deletion)).collect()];
+    if matches!(plan, AclRestorePlan::Restore { .. }) {
+        steps.extend(acl_restore_steps(archive, here)?);
+    }
+    Ok(steps)
+}
+
+/// Carries out a plan that [inherits](AclRestorePlan::inherits). Returns whether it has changed anything.
+pub async fn restore_acl(consensus: &Consensus, archive: &Store, plan: AclRestorePlan) -> Result<bool, RestoreError> {
+    let steps = archive.view().and_then(|archive| steps_of_plan(plan, &archive, &consensus.state().view()?));
+    let steps = steps.map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
+    if steps.iter().all(Vec::is_empty) {
+        return Ok(false);
+    }
+    for changes in steps {
         propose_concurrently(consensus, changes).await?;
     }
     tracing::info!("the access control of the archive was restored");
-    Ok(())
+    Ok(true)
 }
 
 /// Makes changes that do not depend on each other.

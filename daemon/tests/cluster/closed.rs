@@ -100,12 +100,13 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     let repeated = konsulctl::run_ok(lost, &automation);
     let kept = konsulctl::run_ok(lost, "acl token create --keys web/");
     let revoked = json(lost, "acl token create --keys web/");
-    let outdated_automation = [1, 2].map(|number| {
+    let last = json(lost, "acl token create --keys web/");
+    let outdated_automation = [1, 2, 3].map(|number| {
         let file = first.dir.join(format!("outdated-{number}"));
         fs::write(&file, format!("5f0c6d1e-3b7a-4c59-9d42-00000000000{number}")).unwrap();
         format!("acl token create --management --secret-file {}", file.display())
     });
-    let [early, late] = outdated_automation.each_ref().map(|line| json(lost, line));
+    let [early, late, revoked_in_new] = outdated_automation.each_ref().map(|line| json(lost, line));
     let revoke =
         |token: &Value| konsulctl::run_ok(lost, &format!("acl token delete {}", token["AccessorID"].as_str().unwrap()));
     revoke(&early);
@@ -117,13 +118,16 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     revoke(&revoked);
     revoke(&late);
     konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
+    revoke(&last);
+    let newer = first.dir.join("newer.kbs").display().to_string();
+    konsulctl::run_ok(lost, &format!("snapshot save {newer}"));
     lost.kill9();
 
     let second = closed_cluster();
     let new = &second.nodes[0];
-    for line in outdated_automation.iter().chain([&automation]) {
-        konsulctl::run_ok(new, line);
-    }
+    let [_, _, twin] = outdated_automation.each_ref().map(|line| json(new, line));
+    konsulctl::run_ok(new, &format!("acl token delete {}", twin["AccessorID"].as_str().unwrap()));
+    konsulctl::run_ok(new, &automation);
     let own = konsulctl::run_ok(new, "acl token create --keys web/");
     let restore = format!("snapshot restore {destination} --allow-cluster-change --yes --no-backup");
     // A cluster that is in use neither gains nor loses a token.
@@ -136,11 +140,13 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     konsulctl::run_ok(new, "kv delete --all --yes");
     konsulctl::run_ok(new, "kv put konsul/locks/web n1");
     konsulctl::run_ok(new, &format!("{restore} --at-index {index}"));
+    assert_eq!(read_status(new, last["SecretID"].as_str().unwrap(), "web/size"), 200);
+    konsulctl::run_ok(new, &format!("snapshot restore {newer} --allow-cluster-change --yes --no-backup"));
     for token in [&repeated, &kept, &own] {
         assert_eq!(read_status(new, token, "web/size"), 200);
     }
     assert_eq!(read_status(new, "", "web/size"), 403);
-    for token in [&revoked, &early, &late] {
+    for token in [&revoked, &early, &late, &last, &revoked_in_new] {
         assert_eq!(read_status(new, token["SecretID"].as_str().unwrap(), "web/size"), 403);
     }
     assert_eq!(send_as(new, "", "GET /v1/catalog/nodes", "").status, 200);

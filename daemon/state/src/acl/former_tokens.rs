@@ -1,5 +1,5 @@
 //! What is kept of deleted and expired tokens: the description, with which the history of keys still names the holder, and the hash of a
-//! revoked secret, which a restore must not leave valid. They are kept since cluster version 8, as internal records.
+//! revoked secret, which neither a restore nor provisioning may revive. They are kept since cluster version 8, as internal records.
 
 use super::row::AclToken;
 use crate::cluster_record;
@@ -22,13 +22,13 @@ const COUNT_KEY: &[u8] = b"former-token/count";
 const NAME_KEY_PREFIX: &[u8] = b"former-token/name/";
 /// Followed by the number of the deletion: a [`Deletion`].
 const ORDER_KEY_PREFIX: &[u8] = b"former-token/order/";
+/// Followed by the hash of a revoked secret that no token has had since: the number of its deletion.
+const REVOKED_KEY_PREFIX: &[u8] = b"former-token/revoked/";
 
 struct FormerToken<'a> {
     /// The number of its newest deletion. A restore may have brought it back in between.
     number: u64,
     description: &'a str,
-    /// The hash of the secret; empty if the token has expired, because its owner may then issue it again.
-    revoked_secret: &'a [u8],
 }
 
 /// Why a token is deleted.
@@ -42,7 +42,8 @@ pub(super) enum TokenEnd {
 pub(super) struct TokenRemains {
     accessor: [u8; 16],
     description: String,
-    revoked_secret: Vec<u8>,
+    /// The hash of the secret; `None` if the token has expired, because its owner may then issue it again.
+    revoked_secret: Option<[u8; 32]>,
 }
 
 #[derive(Clone, Copy)]
@@ -50,10 +51,11 @@ struct Deletion {
     number: u64,
     time_ms: u64,
     accessor: [u8; 16],
+    revoked_secret: Option<[u8; 32]>,
 }
 
-fields!(FormerToken<'a> { number, description, revoked_secret });
-fields!(Deletion { number, time_ms, accessor });
+fields!(FormerToken<'a> { number, description });
+fields!(Deletion { number, time_ms, accessor, revoked_secret });
 
 fn name_key(accessor: &[u8; 16]) -> Vec<u8> {
     [NAME_KEY_PREFIX, accessor].concat()
@@ -61,6 +63,10 @@ fn name_key(accessor: &[u8; 16]) -> Vec<u8> {
 
 fn order_key(number: u64) -> Vec<u8> {
     [ORDER_KEY_PREFIX, &number.to_be_bytes()].concat()
+}
+
+fn revoked_key(secret_hash: &[u8; 32]) -> Vec<u8> {
+    [REVOKED_KEY_PREFIX, secret_hash].concat()
 }
 
 fn decode<'t, T: Decode<'t>>(record: &'t [u8]) -> Result<T, StateError> {
@@ -73,13 +79,14 @@ fn read<'t, T: Decode<'t>>(tables: &Tables, txn: &'t RoTxn<'_>, key: &[u8]) -> R
 }
 
 /// Returns what to keep of a token. Logins are too many, their descriptions name no holder, and no client chooses their secrets.
-pub(super) fn remains_of(token: &AclToken<'_>, end: TokenEnd) -> Option<TokenRemains> {
+pub(super) fn remains_of(token: &AclToken<'_>, end: TokenEnd, now_ms: u64) -> Option<TokenRemains> {
+    let is_valid = token.expires_ms == 0 || now_ms < token.expires_ms;
     let revoked_secret = match end {
-        TokenEnd::Revoked => token.secret_hash.to_vec(),
-        TokenEnd::Expired => Vec::new(),
+        TokenEnd::Revoked => is_valid.then_some(token.secret_hash),
+        TokenEnd::Expired => None,
     };
     let description = token.short_description().to_owned();
-    let has_remains = token.auth_method.is_empty() && !(description.is_empty() && revoked_secret.is_empty());
+    let has_remains = token.auth_method.is_empty() && !(description.is_empty() && revoked_secret.is_none());
     has_remains.then_some(TokenRemains { accessor: token.accessor, description, revoked_secret })
 }
 
@@ -94,11 +101,20 @@ pub(super) fn remember(w: &mut Writes<'_>, index: Index, remains: &TokenRemains)
     {
         forget(w, oldest)?;
     }
-    let deletion = Deletion { number, time_ms: w.times.wall_ms, accessor: remains.accessor };
-    let token = FormerToken { number, description: &remains.description, revoked_secret: &remains.revoked_secret };
+    let revoked_secret = remains.revoked_secret;
+    let deletion = Deletion { number, time_ms: w.times.wall_ms, accessor: remains.accessor, revoked_secret };
+    let token = FormerToken { number, description: &remains.description };
+    if let Some(secret_hash) = &revoked_secret {
+        cluster_record::put(w, index, &revoked_key(secret_hash), &encoded(&number))?;
+    }
     cluster_record::put(w, index, COUNT_KEY, &encoded(&(number + 1)))?;
     cluster_record::put(w, index, &order_key(number), &encoded(&deletion))?;
     cluster_record::put(w, index, &name_key(&remains.accessor), &encoded(&token))
+}
+
+/// Forgets that a secret was revoked.
+pub(super) fn forget_revocation(w: &mut Writes<'_>, secret_hash: &[u8; 32]) -> Result<(), StateError> {
+    w.delete(RECORDS, &revoked_key(secret_hash)).map(drop)
 }
 
 /// Drops up to `max` descriptions whose time has passed. Returns their number.
@@ -116,6 +132,11 @@ fn forget(w: &mut Writes<'_>, deletion: Deletion) -> Result<(), StateError> {
         read::<FormerToken<'_>>(&w.tables, &w.txn, &key)?.is_some_and(|token| token.number == deletion.number);
     if is_newest {
         w.delete(RECORDS, &key)?;
+    }
+    if let Some(secret_hash) = &deletion.revoked_secret
+        && read::<u64>(&w.tables, &w.txn, &revoked_key(secret_hash))? == Some(deletion.number)
+    {
+        forget_revocation(w, secret_hash)?;
     }
     w.delete(RECORDS, &order_key(deletion.number)).map(drop)
 }
@@ -138,16 +159,17 @@ impl View {
         Ok(former.map(|token| token.description).filter(|description| !description.is_empty()))
     }
 
-    /// Returns the hashes of the secrets that were revoked within the last 30 days, and that no token has now.
+    /// Whether this secret was revoked within the last 30 days, and no token has had it since.
+    pub fn is_acl_secret_revoked(&self, secret_hash: &[u8; 32]) -> Result<bool, StateError> {
+        Ok(self.cluster_record(&revoked_key(secret_hash))?.is_some())
+    }
+
+    /// Returns the hashes of all secrets for which [`View::is_acl_secret_revoked`] holds.
     pub fn acl_revoked_secrets(&self) -> Result<Vec<[u8; 32]>, StateError> {
-        let mut secrets = Vec::new();
-        for record in self.store.tables.at(RECORDS).scan_prefix(&self.txn, NAME_KEY_PREFIX)? {
-            let token: FormerToken<'_> = decode(record?.1)?;
-            if let Ok(secret) = token.revoked_secret.try_into()
-                && self.acl_accessor_of_secret(&secret)?.is_none()
-            {
-                secrets.push(secret);
-            }
+        let mut secrets: Vec<[u8; 32]> = Vec::new();
+        for record in self.cluster_records_under(REVOKED_KEY_PREFIX)? {
+            let (key, ..) = record?;
+            secrets.extend(key.last_chunk::<32>().copied());
         }
         Ok(secrets)
     }

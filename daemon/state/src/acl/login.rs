@@ -186,7 +186,7 @@ pub(super) fn delete_token(
 ) -> Result<bool, StateError> {
     let Some(row) = rows::get::<AclToken<'_>>(&w.tables, &w.txn, ACL_TOKENS, accessor)? else { return Ok(false) };
     let secret_hash = row.value.secret_hash;
-    if let Some(remains) = former_tokens::remains_of(&row.value, end) {
+    if let Some(remains) = former_tokens::remains_of(&row.value, end, w.times.wall_ms) {
         former_tokens::remember(w, index, &remains)?;
     }
     w.delete(ACL_SECRETS, &secret_hash)?;

@@ -1,6 +1,6 @@
 //! Applies changes of access control.
 
-use super::former_tokens::TokenEnd;
+use super::former_tokens::{self, TokenEnd};
 use super::host_token::is_host_accessor;
 use super::login::{self, AclAuthMethod, AclBindingRule};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
@@ -329,6 +329,7 @@ pub(crate) fn store_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>
     }
     let put = rows::put(w, index, ACL_TOKENS, &token.accessor, token)?;
     w.put(ACL_SECRETS, &token.secret_hash, &[&token.accessor])?;
+    former_tokens::forget_revocation(w, &token.secret_hash)?;
     if put != PutEffect::Unchanged {
         // A new token revokes nothing, except the anonymous one: clients without a token may already be active when it is created.
         let may_revoke = put == PutEffect::Changed || token.accessor == ANONYMOUS_ACCESSOR;

@@ -374,3 +374,20 @@ fn a_deleted_or_expired_token_leaves_its_description_for_30_days_since_version_8
         assert_eq!(descriptions(), [None, None]);
     }
 }
+
+#[test]
+fn a_secret_counts_as_revoked_for_30_days_or_until_a_token_has_it_again() {
+    let log = Log::at_version(VERSION_OF_SAFE_DEFAULTS);
+    let revoked = || log.store.store.view().unwrap().acl_revoked_secrets().unwrap();
+    for id in [1, 2] {
+        log.token(id, AclToken::default());
+        log.change(AclWrite::DeleteToken([id; 16]));
+    }
+    assert_eq!(revoked(), [[1; 32], [2; 32]]);
+    let successor = AclToken { accessor: [3; 16], secret_hash: [2; 32], expires_ms: 5, ..AclToken::default() };
+    log.change(AclWrite::Token(successor));
+    log.change(AclWrite::DeleteExpiredTokens(6));
+    assert_eq!(revoked(), [[1; 32]], "an expired token may be issued again");
+    log.change(AclWrite::DeleteExpiredTokens(31 * 24 * 3_600_000));
+    assert!(revoked().is_empty());
+}

@@ -97,10 +97,10 @@ impl PreparedRestore {
     /// Restores everything but the keys. Access control comes first, so that protected data is never readable without a token.
     async fn add_missing(&self, changes: &mut RestoreChanges) -> Result<RestoredCounts, RestoreError> {
         let PreparedRestore { consensus, restored, .. } = self;
-        if matches!(self.acl_plan, AclRestorePlan::Restore { .. }) {
+        if self.acl_plan.inherits() {
             changes.begin(RestorePart::AccessControl);
-            backup::restore_acl(consensus, restored.store()).await?;
-            changes.end(RestorePart::AccessControl, true);
+            let has_changed = backup::restore_acl(consensus, restored.store(), self.acl_plan).await?;
+            changes.end(RestorePart::AccessControl, has_changed);
         }
         if !self.settings.is_empty() {
             changes.begin(RestorePart::Settings);
