@@ -125,6 +125,13 @@ fn commands_for_access_control_can_run_at_once_and_be_repeated() {
     assert_eq!(acl_index(), before);
     let other = konsulctl::run_failing(node, &format!("acl token create --management --secret-file {secret}"));
     assert!(other.contains("SecretID is already in use by the token "), "{other}");
+    let accessor = accessor_of(node, "5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d");
+    konsulctl::run_ok(node, &format!("acl token delete {accessor}"));
+    let revoked = konsulctl::run_failing(node, &script[3]);
+    assert!(revoked.contains("put a new UUID into the secret file"), "{revoked}");
+    // Terraform replaces a token in this way.
+    let root = konsulctl::run_ok(node, "acl token create --management");
+    expect_ok(&send_as(node, &root, "PUT /v1/acl/token", r#"{"SecretID":"5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d"}"#));
     assert_eq!(konsulctl::run_ok(node, "acl policy delete gone"), "unchanged: there is no policy gone");
     konsulctl::run_ok(node, "acl disable");
     assert_eq!(konsulctl::run_ok(node, "acl disable"), "unchanged: access control is off");

@@ -119,7 +119,8 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     });
     // With a given secret, the server returns the token of an earlier run if it is the same.
     let before = if args.secret_file.is_some() { fetch_tokens(context).await? } else { Vec::new() };
-    let token: Token = context.client.send_for_json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
+    let path = Path::new("/v1/acl/token").with_flag("refuse-revoked", args.secret_file.is_some());
+    let token: Token = context.client.send_for_json(&ApiRequest::put(path).json(&body)?).await?;
     if let Some(mut profile) = profile {
         profile.token.clone_from(&token.secret_id);
         context.output.print_result(&profile, || profile.to_toml())?;

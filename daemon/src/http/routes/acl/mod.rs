@@ -44,7 +44,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, HIDE_SECRETS, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::list(context, request)))),
     write_route(Method::Put, "/v1/acl/token", "Create a token")
-        .params(&[IMPORTED_TOKEN, DC, PRETTY])
+        .params(&[IMPORTED_TOKEN, REFUSE_REVOKED, DC, PRETTY])
         .body(RequestBody::json::<body::TokenBody>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(token::create(context, request, body)))),
     write_route(
@@ -154,6 +154,8 @@ const IMPORTED_TOKEN: Param = Param::flag(
     token::IMPORTED_PARAM,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
+const REFUSE_REVOKED: Param =
+    Param::flag(token::REFUSE_REVOKED_PARAM, "Refuse the secret of a token that was deleted within the last 30 days.");
 const IMPORTED_ID: Param =
     Param::new(IMPORTED_ID_PARAM, "The id that the object has in another cluster, a UUID. Default: a random one.");
 const IMPORTED_ID_PARAM: &str = "id";

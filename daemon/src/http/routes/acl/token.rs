@@ -26,6 +26,9 @@ use uuid::Uuid;
 
 /// The query parameter for a token that is imported from another cluster.
 pub(super) const IMPORTED_PARAM: &str = "imported";
+/// The query parameter of clients that repeat their requests, and must not undo a revocation that way. The refusal is not the default,
+/// because Consul's clients, such as Terraform, replace a token by deleting it and creating it with the same secret.
+pub(super) const REFUSE_REVOKED_PARAM: &str = "refuse-revoked";
 /// Replaces a secret in responses.
 const SECRET_PLACEHOLDER: &str = "<hidden>";
 /// The secret of the token that applies to clients without a token.
@@ -309,20 +312,27 @@ async fn find_equal_token(context: &MemberContext, wanted: &Wanted) -> Result<Op
     Ok((is_valid && is_equal).then(|| Token { secret_id: wanted.secret.clone(), ..token }))
 }
 
-/// Deletes an expired token that has the wanted secret, so that the same request can issue it again. Refuses the secret of a valid one.
+/// Deletes an expired token that has the wanted secret, so that the same request can issue it again. Refuses the secret of a valid one,
+/// and on request that of a revoked one.
 async fn free_secret(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Wanted) -> Result<(), ApiError> {
     if wanted.secret.is_empty() || !wanted.id.is_empty() {
         return Ok(());
     }
     let view = current_view_if_enabled(context).await?;
     let secret_hash = permissions::hash_secret(wanted.secret.as_bytes());
+    if request.query.has(REFUSE_REVOKED_PARAM) && view.is_acl_secret_revoked(&secret_hash)? {
+        return Err(ApiError::refused_with_500(
+            "Invalid Token: SecretID was revoked when its token was deleted; put a new UUID into the secret file, and give \
+             it to the client",
+        ));
+    }
     let Some(accessor) = view.acl_accessor_of_secret(&secret_hash)? else { return Ok(()) };
     let Some((token, stored)) = find(&view, accessor)? else { return Ok(()) };
     drop(view);
     if stored.expires_ms == 0 || context.host.clock.wall().as_millis() < stored.expires_ms {
         return Err(ApiError::refused_with_500(format!(
             "Invalid Token: SecretID is already in use by the token {}, which has other permissions, another description \
-             or another lifetime; describe that token, or delete it first",
+             or another lifetime; describe that token, change it with `konsulctl acl token update`, or use a new secret",
             token.accessor_id
         )));
     }
