@@ -129,6 +129,9 @@ fn commands_for_access_control_can_run_at_once_and_be_repeated() {
     konsulctl::run_ok(node, &format!("acl token delete {accessor}"));
     let revoked = konsulctl::run_failing(node, &script[3]);
     assert!(revoked.contains("put a new UUID into the secret file"), "{revoked}");
+    let empty = write_file(&cluster, "empty", "\n");
+    let refused = konsulctl::run_failing(node, &format!("acl token create --management --secret-file {empty}"));
+    assert!(refused.contains("is empty"), "{refused}");
     // Terraform replaces a token in this way.
     let root = konsulctl::run_ok(node, "acl token create --management");
     expect_ok(&send_as(node, &root, "PUT /v1/acl/token", r#"{"SecretID":"5f0c6d1e-3b7a-4c59-9d42-8a1f2e3b4c5d"}"#));

@@ -102,7 +102,7 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
         ));
     }
     let secret = match &args.secret_file {
-        Some(path) => file::read_text(path)?,
+        Some(path) => read_secret(path)?,
         None => String::new(),
     };
     // First, so that a failure leaves no token behind.
@@ -110,7 +110,7 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     let mut wanted = Token::default();
     args.grants.add_to(&mut wanted, context).await?;
     let body = json!({
-        "SecretID": secret.trim(),
+        "SecretID": secret,
         "Description": args.description.as_ref().or(args.grants.client.as_ref()).cloned().unwrap_or_default(),
         "Policies": wanted.policies,
         "Roles": wanted.roles,
@@ -132,6 +132,13 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     }
     context.output.note(&format!("To revoke it: konsulctl acl token delete {}", token.accessor_id));
     Ok(Exit::Done)
+}
+
+/// Reads a secret. The server would replace an empty one with a random one, which the client does not have.
+fn read_secret(path: &str) -> anyhow::Result<String> {
+    let secret = file::read_text(path)?.trim().to_owned();
+    anyhow::ensure!(!secret.is_empty(), "--secret-file {path} is empty, so no token was created; put a UUID into it");
+    Ok(secret)
 }
 
 async fn update(args: &UpdateTokenArgs, context: &Context) -> anyhow::Result<Exit> {
