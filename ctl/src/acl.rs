@@ -134,10 +134,10 @@ pub(crate) struct Upserted {
 /// Refuses a `deny` that cannot match what it seems to protect, and warns about other rules whose names look like patterns. The server
 /// reports mistakes in the syntax.
 pub(crate) fn check_rule_names(policy: &str, rules: &str, context: &Context) -> anyhow::Result<()> {
-    for NamedRule { kind, name, is_deny } in named_rules(rules) {
+    for NamedRule { kind, name, level } in named_rules(rules) {
         let Some(mistake) = name_mistake(&kind, &name) else { continue };
         let rule = format!("{kind} \"{}\"", escape_single_line(name.as_bytes()));
-        if is_deny {
+        if level == Level::Deny {
             bail!("{policy}: the deny for {rule} would protect nothing, because {mistake}; nothing was changed");
         }
         if name.contains('*') {
@@ -147,22 +147,61 @@ pub(crate) fn check_rule_names(policy: &str, rules: &str, context: &Context) -> 
     Ok(())
 }
 
-struct NamedRule {
+/// The level of a rule. Of two rules for the same name, the later variant applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Level {
+    Read,
+    List,
+    Write,
+    Deny,
+}
+
+impl Level {
+    /// Returns the level that this field of a rule sets.
+    fn of_field((field, value): &(String, hcl::Value)) -> Option<Level> {
+        if !field.eq_ignore_ascii_case("policy") {
+            return None;
+        }
+        match value.as_str()?.to_ascii_lowercase().as_str() {
+            "read" => Some(Level::Read),
+            "list" => Some(Level::List),
+            "write" => Some(Level::Write),
+            "deny" => Some(Level::Deny),
+            _ => None,
+        }
+    }
+}
+
+/// A rule for a name or a prefix.
+pub(crate) struct NamedRule {
     /// In lower case, such as `key_prefix`.
     kind: String,
     name: String,
-    is_deny: bool,
+    pub(crate) level: Level,
 }
 
-fn named_rules(rules: &str) -> Vec<NamedRule> {
-    let denies = |(field, level): &(String, hcl::Value)| {
-        field.eq_ignore_ascii_case("policy") && level.as_str().is_some_and(|level| level.eq_ignore_ascii_case("deny"))
-    };
+impl NamedRule {
+    /// Whether this rule matches every name that the other one matches.
+    pub(crate) fn covers(&self, other: &NamedRule) -> bool {
+        match self.kind.strip_suffix("_prefix") {
+            Some(resource) => other.kind.trim_end_matches("_prefix") == resource && other.name.starts_with(&self.name),
+            None => self.kind == other.kind && self.name == other.name,
+        }
+    }
+
+    /// Of the rules that match a name, the one with the highest precedence applies: that for the exact name, or else the longest prefix.
+    pub(crate) fn precedence(&self) -> usize {
+        if self.kind.ends_with("_prefix") { self.name.len() } else { usize::MAX }
+    }
+}
+
+/// Returns the rules of a policy, except those for resources without names.
+pub(crate) fn named_rules(rules: &str) -> Vec<NamedRule> {
     let mut found = Vec::new();
     for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
         for (name, block) in rules.objects().into_iter().flatten() {
-            let is_deny = block.objects().into_iter().flatten().any(denies);
-            found.push(NamedRule { kind: kind.to_ascii_lowercase(), name: name.clone(), is_deny });
+            let level = block.objects().into_iter().flatten().filter_map(Level::of_field).max().unwrap_or(Level::Read);
+            found.push(NamedRule { kind: kind.to_ascii_lowercase(), name: name.clone(), level });
         }
     }
     found
@@ -200,7 +239,7 @@ mod tests {
         ] {
             let useless = named_rules(rules)
                 .into_iter()
-                .filter(|rule| rule.is_deny && name_mistake(&rule.kind, &rule.name).is_some());
+                .filter(|rule| rule.level == Level::Deny && name_mistake(&rule.kind, &rule.name).is_some());
             assert_eq!(useless.map(|rule| rule.name).collect::<Vec<_>>().join(", "), expected, "{rules}");
         }
     }

@@ -2,14 +2,14 @@
 
 use super::policy;
 use crate::{
-    acl::POLICY_KIND,
+    acl::{Level, NamedRule, POLICY_KIND, ROLE_KIND, named_rules},
     context::Context,
     exit::usage_error,
     format::{checksum::short_hash, hcl::quote_string, json::str_field},
 };
 use anyhow::bail;
 use konsul_api::{
-    acl::{PolicyOrRoleLink, ServiceIdentity, Token},
+    acl::{Policy, PolicyOrRoleLink, Role, ServiceIdentity, Token},
     kv::RESTART_TURN_PREFIX,
 };
 use serde_json::json;
@@ -97,8 +97,53 @@ impl GrantArgs {
                 token.service_identities.push(identity);
             }
         }
+        if !self.is_empty() && token.policies.iter().any(|link| link.name.starts_with("allow-")) {
+            remove_included_permissions(token, context).await?;
+        }
         Ok(())
     }
+}
+
+/// Removes the policies of `--allow` that a stronger permission of the token includes. The rule for the longer name takes precedence, so
+/// reading `web/a` would otherwise end writing it under `web/`.
+async fn remove_included_permissions(token: &mut Token, context: &Context) -> anyhow::Result<()> {
+    let mut links = token.policies.clone();
+    for link in &token.roles {
+        let role: Role = serde_json::from_value(ROLE_KIND.read(&link.name, context).await?)?;
+        links.extend(role.policies);
+    }
+    let mut policies: Vec<Policy> = Vec::new();
+    for link in &links {
+        policies.push(serde_json::from_value(POLICY_KIND.read(&link.name, context).await?)?);
+    }
+    // The policies of roles follow those of the token, and cannot be removed from it.
+    let own = &policies[..token.policies.len()];
+    for policy in own.iter().filter(|policy| is_included(policy, &policies)) {
+        token.policies.retain(|link| link.name != policy.name);
+        context.output.note(&format!("Note: a stronger permission of the token includes {}", policy.description));
+    }
+    Ok(())
+}
+
+/// Returns the rule of a policy that `--allow` has generated, unless an operator has changed it.
+fn generated_rule(policy: &Policy) -> Option<NamedRule> {
+    let rules = permission_rule(policy.description.strip_prefix("--allow ")?)?;
+    if rules == policy.rules { named_rules(&rules).pop() } else { None }
+}
+
+/// Whether this is a policy of `--allow`, without which `all` policies would allow more.
+fn is_included(policy: &Policy, all: &[Policy]) -> bool {
+    let Some(own) = generated_rule(policy) else { return false };
+    let mut covering = Vec::new();
+    // Generated rules that are no stronger are removed together with this one.
+    for other in all.iter().filter(|other| generated_rule(other).is_none_or(|rule| rule.level > own.level)) {
+        for rule in named_rules(&other.rules).into_iter().filter(|rule| rule.covers(&own)) {
+            // A rule for only some datacenters replaces no permission.
+            let level = if other.datacenters.is_empty() { rule.level } else { Level::Deny };
+            covering.push((rule.precedence(), level));
+        }
+    }
+    covering.into_iter().max().is_some_and(|(_, level)| level > own.level && level != Level::Deny)
 }
 
 fn add_links(links: &mut Vec<PolicyOrRoleLink>, names: &[String]) {
@@ -224,6 +269,29 @@ mod tests {
         assert!(names.iter().all(|name| name.chars().all(is_name_char)), "{names:?}");
         assert_eq!(std::collections::BTreeSet::from(names).len(), keys.len());
         assert!(["", "/", "/web/", "web/*"].iter().all(|keys| keys_policy(keys).is_err()));
+    }
+
+    #[test]
+    fn a_permission_is_dropped_if_it_would_override_a_stronger_one() {
+        let rules = rule("key_prefix", "web/", "write") + &rule("key_prefix", "web/secret/", "deny");
+        let mut all = vec![Policy { rules, ..Policy::default() }];
+        let table = [
+            ("key_prefix:read web/c/", true),
+            ("key:read web/c/a", true),
+            ("key:read web/secret/a", false),
+            ("key:write web/a", false),
+            ("service:read web/", false),
+            ("key_prefix:list db/", false),
+            ("key_prefix:read db/a/", true),
+            ("key:read other", false),
+        ];
+        for (permission, _) in table {
+            let GeneratedPolicy { name, description, rules } = permission_policy(permission).expect("valid");
+            all.push(Policy { name, description, rules, ..Policy::default() });
+        }
+        for (policy, (permission, expected)) in all[1..].iter().zip(table) {
+            assert_eq!(is_included(policy, &all), expected, "{permission}");
+        }
     }
 
     #[test]
