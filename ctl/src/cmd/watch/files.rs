@@ -85,6 +85,14 @@ fn version_of(body: &OptionalBody) -> u64 {
     settings.fold(0, |sum, entry| sum.wrapping_add(entry.modify_index))
 }
 
+/// How the rejection of a change has ended.
+enum RejectionEnd {
+    /// The keys have changed, or an operator has deleted the lock.
+    Released,
+    /// The previous files fail too. This host still holds the lock, and tests the change again.
+    Retest(HeldLock),
+}
+
 /// Gives each state of a prefix to a directory and to the command.
 pub(super) struct FileUpdater<'c> {
     prefix: &'c str,
@@ -198,15 +206,28 @@ impl<'c> FileUpdater<'c> {
     ) -> anyhow::Result<Outcome> {
         // The lock is moved out and put back below, because the calls in between borrow `self` mutably.
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
-        let kept = match handler.unless_stopped(self.keep_rejection(&body, &lock, feed)).await {
-            Some(kept) => kept.transpose(),
-            None => Some(Ok(Outcome::Stopped)),
+        let outcome = Box::pin(self.update_in_turn(body, &lock, feed, handler)).await;
+        self.lock = Some(lock);
+        outcome
+    }
+
+    /// The update with `--one-at-a-time`.
+    async fn update_in_turn(
+        &mut self,
+        body: OptionalBody,
+        lock: &RolloutLock<'_>,
+        feed: &mut ChangeFeed<'_>,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let Some(ended) = handler.unless_stopped(Box::pin(self.keep_rejection(&body, lock, feed))).await else {
+            return Ok(Outcome::Stopped);
         };
-        if let Some(outcome) = kept {
-            self.lock = Some(lock);
-            return outcome;
+        match ended? {
+            Some(RejectionEnd::Released) => return Ok(Outcome::Superseded),
+            Some(RejectionEnd::Retest(held)) => return Box::pin(self.test(body, lock, held, feed, handler)).await,
+            None => {}
         }
-        let outcome = match self.files(&body) {
+        match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
             // At most the files of lock keys have changed, which needs neither the command nor the rollout lock.
             Ok(files) if !self.is_command_due && self.has_settings(&files) => match self.write(files) {
@@ -216,10 +237,8 @@ impl<'c> FileUpdater<'c> {
                 }
                 Err(why) => Ok(Outcome::Refused(why)),
             },
-            Ok(_) => self.update_under_lock(body, &lock, feed, handler).await,
-        };
-        self.lock = Some(lock);
-        outcome
+            Ok(_) => self.update_under_lock(body, lock, feed, handler).await,
+        }
     }
 
     /// Returns whether an instance that has worked may be broken now, so that this host has to keep the lock.
@@ -362,23 +381,27 @@ impl<'c> FileUpdater<'c> {
         Ok(Outcome::Superseded)
     }
 
-    /// If a test has failed on this host, keeps the lock until the keys have changed. Returns `None` if none has.
+    /// If a test has failed on this host, waits until the keys have changed or the previous files fail too. Returns `None` if none has.
     async fn keep_rejection(
         &mut self,
         body: &OptionalBody,
         lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
-    ) -> anyhow::Result<Option<Outcome>> {
+    ) -> anyhow::Result<Option<RejectionEnd>> {
         let Some((held, version)) = lock.rejection().await? else { return Ok(None) };
         // The directory has the previous files again.
         self.is_command_due = false;
         if version == version_of(body) {
             tokio::select! {
-                deleted = lock.keep_after_failed_test() => deleted?,
+                needs_retest = Box::pin(lock.keep_after_failed_test()) => {
+                    if needs_retest? {
+                        return Ok(Some(RejectionEnd::Retest(held)));
+                    }
+                }
                 changed = Box::pin(self.changed_from(body, feed)) => changed?,
             }
         }
-        lock.release(held).await.map(|()| Some(Outcome::Superseded))
+        lock.release(held).await.map(|()| Some(RejectionEnd::Released))
     }
 
     /// Writes the files from before the test, and runs the command for them, which may derive other files. Returns its outcome, if it ran.

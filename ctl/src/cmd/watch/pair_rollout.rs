@@ -1,7 +1,10 @@
 //! Decides what a host of a standby pair does with a change. Only the host that runs the service can test it, and the others copy what
 //! has passed there, so that one host always has files that work.
+//!
+//! A test may fail only because it came too early, as with a password that the database gets a moment later. So while the previous files
+//! fail too, the host of the failed test alternates between both versions. It keeps the rollout lock, and the others keep their files.
 
-use konsul_api::{availability::InstanceState, catalog::Instance};
+use konsul_api::{availability::InstanceState, catalog::Instance, unit_report::UnitReport};
 use std::time::Duration;
 
 /// How long a standby leaves the free rollout lock to the active instance, whose watch asks for it every second.
@@ -12,6 +15,8 @@ pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn {
     Test,
+    /// Test a rejected change again, with the next start that the holder unit makes on this host.
+    Retest,
     Copy,
     Wait,
 }
@@ -61,6 +66,17 @@ impl<'i> Pair<'i> {
         self.others.iter().any(|other| state(other).is_active())
     }
 
+    /// Returns whether the last start on this host has failed, and its holder will try again. One that cannot take the lock reports no key.
+    fn retries_here(&self) -> bool {
+        let report = self.own.holder_check().and_then(|check| UnitReport::parse(&check.output));
+        state(self.own) == InstanceState::FailedStandby && report.is_some_and(|report| !report.key.is_empty())
+    }
+
+    /// Returns whether another host has the lock without working yet, so that this one cannot try a start.
+    pub(super) fn starts_elsewhere(&self) -> bool {
+        self.runs_elsewhere() && !self.works_elsewhere()
+    }
+
     /// `unhindered_for`: how long the rollout lock has been free while the service has stayed on one host, and has worked unless that is
     /// this one. `is_new`: the change has only just arrived.
     pub(super) fn turn(&self, unhindered_for: Duration, is_new: bool) -> Turn {
@@ -90,17 +106,50 @@ impl<'i> Pair<'i> {
     }
 }
 
+/// What a host has seen of its pair since it has restored its previous files.
+#[derive(Default)]
+pub(super) struct Rollback {
+    /// Whether the catalog has shown this host without the lock. Until then, it may still show the start of the failed test.
+    has_waited: bool,
+    has_started: bool,
+    /// How long this host has been retrying while no other one had the lock. A start that fails at once never shows in the catalog.
+    down_for: Duration,
+}
+
+impl Rollback {
+    /// Adds an observation that stands for `interval`, and returns whether the previous files have failed too.
+    pub(super) fn observe(&mut self, pair: &Pair<'_>, interval: Duration) -> bool {
+        if pair.works_elsewhere() {
+            *self = Rollback::default();
+            return false;
+        }
+        if pair.runs_here() {
+            self.has_started = self.has_waited;
+            return false;
+        }
+        self.has_waited = true;
+        if !pair.retries_here() {
+            return false;
+        }
+        if !pair.starts_elsewhere() {
+            self.down_for += interval;
+        }
+        self.has_started || self.down_for >= RECOVERY_TIME
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use konsul_api::catalog::{Check, Node};
 
-    /// `starting` has the lock, but does not pass.
+    /// `starting` has the lock, but does not pass. `unable` cannot take the lock.
     fn instances(own: &str, other: &str) -> [Instance; 2] {
         [("a", own), ("b", other)].map(|(host, state)| {
             let status = if state == "active" { "passing" } else { "critical" }.to_owned();
-            let output =
-                format!("text [state={} unit=konsul-failover@web.service]", state.replace("starting", "active"));
+            let key = if state == "unable" { "" } else { " key=konsul/locks/web" };
+            let state = state.replace("starting", "active").replace("unable", "failed");
+            let output = format!("text [state={state} unit=konsul-failover@web.service{key}]");
             let check =
                 Check { service_id: "web".to_owned(), kind: "unit".to_owned(), status, output, ..Check::default() };
             Instance {
@@ -130,6 +179,31 @@ mod tests {
             let pair = Pair::of("a", &instances).unwrap();
             let turns = [(Duration::ZERO, true), (Duration::ZERO, false), (RECOVERY_TIME, false)];
             assert_eq!(turns.map(|(time, is_new)| pair.turn(time, is_new)), expected, "{own}, {other}");
+        }
+    }
+
+    #[test]
+    fn a_rejected_change_is_tested_again_only_when_the_previous_files_have_failed_too() {
+        // Each step has the states of this host and of the other one, and lasts 10 s.
+        for (steps, expected) in [
+            ("failed/active failed/failed failed/failed failed/failed", Some(3)),
+            ("failed/stopped failed/stopped failed/stopped", Some(2)),
+            ("failed/failed starting/failed failed/starting", Some(2)),
+            ("failed/failed active/failed failed/standby", Some(2)),
+            // The first start is that of the failed test.
+            ("starting/standby failed/standby failed/active", None),
+            ("failed/failed failed/failed failed/active failed/failed", None),
+            ("failed/starting failed/starting failed/starting failed/failed active/failed", None),
+            ("failed/failed active/failed unable/unable unable/unable unable/unable", None),
+            ("stopped/stopped stopped/stopped stopped/stopped", None),
+        ] {
+            let mut rollback = Rollback::default();
+            let failed_at = steps.split(' ').position(|step| {
+                let (own, other) = step.split_once('/').unwrap();
+                let instances = instances(own, other);
+                rollback.observe(&Pair::of("a", &instances).unwrap(), Duration::from_secs(10))
+            });
+            assert_eq!(failed_at, expected, "{steps}");
         }
     }
 

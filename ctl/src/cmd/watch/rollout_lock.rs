@@ -4,7 +4,7 @@
 //! because the change would break the next instance, too.
 
 use super::{
-    pair_rollout::{Pair, RECOVERY_TIME, Turn, Verdict},
+    pair_rollout::{Pair, RECOVERY_TIME, Rollback, Turn, Verdict},
     unit_status,
 };
 use crate::{
@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long another host may hold its lock, before the watch reports that. This is the default time limit of a reboot.
 const OTHER_HOLDER_TIME: Duration = Duration::from_secs(15 * 60);
+/// How long a rejected change stays in place for a start. That covers the longest pauses of a holder unit with two other hosts.
+const RETEST_TIME: Duration = Duration::from_secs(150);
 
 /// The reason why a change waits.
 struct Wait {
@@ -77,7 +79,7 @@ pub(super) struct HeldLock {
 
 impl HeldLock {
     pub(super) fn is_test(self) -> bool {
-        self.turn == Some(Turn::Test)
+        matches!(self.turn, Some(Turn::Test | Turn::Retest))
     }
 }
 
@@ -219,7 +221,7 @@ impl<'c> RolloutLock<'c> {
             return Some(Wait::of(&Obstacle::Reboot(host), service));
         }
         match pair.turn(self.hindered_at.get().elapsed(), is_new) {
-            Turn::Test | Turn::Copy => None,
+            Turn::Test | Turn::Retest | Turn::Copy => None,
             Turn::Wait => Some(Wait {
                 text: format!("the active instance of {service} goes first"),
                 normal_duration: RECOVERY_TIME,
@@ -252,6 +254,9 @@ impl<'c> RolloutLock<'c> {
         let host_count = held.working_before.max(held.is_test().into());
         if host_count == 0 {
             return Ok(Ok(()));
+        }
+        if held.turn == Some(Turn::Retest) && !Box::pin(self.wait_for_start()).await? {
+            return Ok(Err(Verdict::Failed));
         }
         let baseline = Baseline { state: InstanceState::Warning, host_count, cluster_count: None };
         let restarted = Instant::now();
@@ -292,6 +297,25 @@ impl<'c> RolloutLock<'c> {
         }
     }
 
+    /// Waits until this host runs the service of its pair. Returns `false` after [`RETEST_TIME`], because a start that fails at once never
+    /// shows in the catalog.
+    async fn wait_for_start(&self) -> anyhow::Result<bool> {
+        let why = format!("{} has also failed with its previous files, so this host tries it again", self.service);
+        self.context.output.warn(&why);
+        unit_status::report_unapplied(&why, self.context);
+        let mut waited = Duration::ZERO;
+        while waited < RETEST_TIME {
+            let instances = self.with_retry(async || self.instances().await).await?;
+            match Pair::of(&self.host, &instances) {
+                Some(pair) if pair.runs_here() => return Ok(true),
+                Some(pair) if pair.starts_elsewhere() => {}
+                Some(_) | None => waited += POLL_INTERVAL,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
     /// Returns the facts of this host's instances. Except for a standby, an instance counts as failing if a check is critical or has not
     /// succeeded since the restart. The status in the catalog is not enough, because a threshold or a TTL keeps the one from before.
     async fn facts_since_restart<'i>(
@@ -326,21 +350,28 @@ impl<'c> RolloutLock<'c> {
     pub(super) async fn rejection(&self) -> anyhow::Result<Option<(HeldLock, u64)>> {
         let stored = self.with_retry(async || self.read().await).await?;
         let Some((record, index)) = stored.filter(|(record, _)| record.host == self.host) else { return Ok(None) };
-        Ok(record.rejected.map(|version| (HeldLock { index, working_before: record.working, turn: None }, version)))
+        let held = HeldLock { index, working_before: record.working, turn: Some(Turn::Retest) };
+        Ok(record.rejected.map(|version| (held, version)))
     }
 
-    /// Reports that a change has failed its test, and returns when an operator has deleted the lock.
-    pub(super) async fn keep_after_failed_test(&self) -> anyhow::Result<()> {
+    /// Reports that a change has failed its test. Returns `true` when the previous files have failed too, and `false` when an operator has
+    /// deleted the lock.
+    pub(super) async fn keep_after_failed_test(&self) -> anyhow::Result<bool> {
         let why = format!(
             "{} has failed with it, so this host has its previous files again; correct the keys, or try again with `konsulctl kv delete {}`",
             self.service, self.key
         );
         self.context.output.warn(&why);
         unit_status::report_unapplied(&why, self.context);
+        let mut rollback = Rollback::default();
         while self.is_held().await? {
+            let instances = self.with_retry(async || self.instances().await).await?;
+            if Pair::of(&self.host, &instances).is_some_and(|pair| rollback.observe(&pair, POLL_INTERVAL)) {
+                return Ok(true);
+            }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Releases the lock, unless an operator has done so, and another host holds it now.
