@@ -166,7 +166,11 @@ pub(crate) async fn plan_setup(request: &Request, host: &Host, is_unfinished: bo
     }
     plan_settings(&mut planner, name, &wanted.settings)?;
     if let Some(file) = &wanted.service {
-        let id = if request.form.endpoint().is_some() { name.clone() } else { recipe::settings_service(name) };
+        let id = if request.form.endpoint().is_some() {
+            name.clone()
+        } else {
+            konsul_api::unit_report::settings_service(name)
+        };
         if planner.write([file]) || is_critical_on_host(&host.client, &id, None).await?.is_none() {
             planner.run(&["reload", DAEMON]);
             planner.wait(Goal::Registered { id });

@@ -6,6 +6,7 @@ use super::{
     systemd::{Unit, UnitFile},
 };
 use crate::{client::server::ADMIN_SOCKET, format::hcl::quote_string};
+use konsul_api::unit_report::settings_service;
 use std::path::Path;
 
 pub(super) const DROP_IN: &str = "konsul.conf";
@@ -25,11 +26,6 @@ pub(super) fn job_holder(stem: &str) -> String {
 
 pub(super) fn watch_unit(name: &str) -> String {
     format!("konsul-watch@{name}.service")
-}
-
-/// Returns the name of the service whose check reports a change that this host cannot apply.
-pub(super) fn settings_service(name: &str) -> String {
-    format!("{name}-settings")
 }
 
 /// Returns the service file, unless the application is a job without settings.

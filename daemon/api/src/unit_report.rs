@@ -26,6 +26,11 @@ pub fn guarded_service(unit: &str) -> Option<&str> {
     unit.strip_prefix(HOLDER_PREFIX)
 }
 
+/// Returns the name of the service whose check reports a change that a host cannot apply to this application.
+pub fn settings_service(name: &str) -> String {
+    format!("{name}-settings")
+}
+
 /// Returns the holder unit that the output of a check describes. An output without values names it only in its text.
 pub fn holder_of(output: &str) -> Option<&str> {
     let names = match UnitReport::parse(output) {

@@ -66,6 +66,12 @@ impl<'i> Pair<'i> {
         self.others.iter().any(|other| state(other).is_active())
     }
 
+    /// Returns whether the watch fails on another host that has the active instance. `watches`: the instances of the settings service.
+    pub(super) fn is_unwatched_elsewhere(&self, watches: &[Instance]) -> bool {
+        let fails_on = |host: &str| watches.iter().any(|watch| watch.node.node == host && !state(watch).is_active());
+        self.others.iter().any(|other| state(other).is_active() && fails_on(&other.node.node))
+    }
+
     /// Returns whether the last start on this host has failed, and its holder will try again. One that cannot take the lock reports no key.
     fn retries_here(&self) -> bool {
         let report = self.own.holder_check().and_then(|check| UnitReport::parse(&check.output));
@@ -180,6 +186,15 @@ mod tests {
             let turns = [(Duration::ZERO, true), (Duration::ZERO, false), (RECOVERY_TIME, false)];
             assert_eq!(turns.map(|(time, is_new)| pair.turn(time, is_new)), expected, "{own}, {other}");
         }
+    }
+
+    #[test]
+    fn only_the_watch_of_the_active_host_holds_a_standby_back() {
+        let listed = instances("standby", "active");
+        let pair = Pair::of("a", &listed).unwrap();
+        assert!(pair.is_unwatched_elsewhere(&instances("active", "crashed")));
+        assert!(!pair.is_unwatched_elsewhere(&instances("unapplied", "active")));
+        assert!(!pair.is_unwatched_elsewhere(&[]));
     }
 
     #[test]

@@ -20,6 +20,7 @@ use konsul_api::{
     catalog::Instance,
     kv::{KvEntry, RESTART_TURN_PREFIX, RolloutRecord},
     number::to_u64,
+    unit_report::settings_service,
 };
 use std::{cell::Cell, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -126,6 +127,15 @@ impl<'c> RolloutLock<'c> {
         Ok(self.client.send_expecting_success(&request).await?.require_unfiltered()?.json().await?)
     }
 
+    /// Returns the instances whose checks report on the watch of each host. There are none unless `konsulctl unit` has set the watches up.
+    async fn watches(&self) -> anyhow::Result<Vec<Instance>> {
+        let path = Path::of_object("/v1/health/service/", &settings_service(self.service));
+        match self.client.get::<Vec<Instance>>(path).await {
+            Err(error) if error.status() == Some(403) => Ok(Vec::new()),
+            listed => Ok(listed?),
+        }
+    }
+
     /// Returns whether an earlier process of this host has not released the lock.
     pub(super) async fn is_held(&self) -> anyhow::Result<bool> {
         let stored = self.with_retry(async || self.read().await).await?;
@@ -178,6 +188,12 @@ impl<'c> RolloutLock<'c> {
             let listed = self.instances().await?;
             let instances: Vec<_> = listed.iter().map(facts_without_warning).collect();
             let pair = if has_files { Pair::of(host, &listed) } else { None };
+            // A free lock stands for a passed test only if the watch of the active host could have taken it.
+            if let Some(pair) = &pair
+                && pair.is_unwatched_elsewhere(&self.watches().await?)
+            {
+                self.hindered_at.set(Instant::now());
+            }
             let is_test = pair.as_ref().is_some_and(Pair::runs_here);
             let turn = pair.is_some().then_some(if is_test { Turn::Test } else { Turn::Copy });
             let held = held.map(|held| HeldLock { turn, ..held });
