@@ -42,6 +42,7 @@ impl Status {
         let line = match readiness {
             Readiness::Ready => UnitReport::new(UnitState::Standby, &text).to_line_with_keys(keys),
             Readiness::Doubtful(cause) => {
+                let cause = &describe_failed_start(cause, holder);
                 UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) }.to_line_with_keys(keys)
             }
             Readiness::Unable(cause) => UnitReport { cause, ..UnitReport::new(UnitState::Failed, &text) }.to_string(),
@@ -64,5 +65,26 @@ impl Status {
     /// Notes that the holder has replaced the line, because it has the lock.
     pub(super) fn end_waiting(&self) {
         self.shown.take();
+    }
+}
+
+/// `holder` is empty while the lock is free, and the hosts then take turns without an operator.
+fn describe_failed_start(cause: &str, holder: &str) -> String {
+    let next_step = if holder.is_empty() {
+        "it is tried again automatically"
+    } else {
+        "to try again, put the active host into maintenance"
+    };
+    format!("the last start has failed: {cause}; {next_step}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maintenance_is_advised_only_while_another_host_has_the_lock() {
+        assert!(describe_failed_start("crashed", "n2").ends_with("put the active host into maintenance"));
+        assert!(describe_failed_start("crashed", "").ends_with("crashed; it is tried again automatically"));
     }
 }

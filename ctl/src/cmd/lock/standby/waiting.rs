@@ -336,10 +336,7 @@ impl Waiter<'_> {
 
 pub(super) fn readiness_by_record(record: &Record, host: &str) -> Readiness {
     match record.failure_of(host) {
-        Some((_, failure)) if failure.failed_starts > 0 => Readiness::Doubtful(format!(
-            "the last start has failed: {}; to try again, put the active host into maintenance",
-            failure.cause
-        )),
+        Some((_, failure)) if failure.failed_starts > 0 => Readiness::Doubtful(failure.cause.clone()),
         Some(_) | None => Readiness::Ready,
     }
 }
