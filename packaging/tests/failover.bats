@@ -312,6 +312,7 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   wait_until "the standby has taken over" 15 is_in_dns $STANDBY renamed
   on $ACTIVE systemctl start sysv
   for n in 2 3; do wait_until "host $n has forgotten the former key" 60 keys_are $n konsul/locks/renamed; done
+  [[ -z $(session_of konsul/locks/sysv) && -n $(session_of konsul/locks/renamed) ]]
   (($(token_of $STANDBY) > before))
   before=$(token_of $STANDBY)
   on $STANDBY sh -c 'systemctl stop sysv && sleep 1 && systemctl start sysv'

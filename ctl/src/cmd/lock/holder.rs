@@ -70,6 +70,12 @@ pub(super) enum PendingStart {
     Keep,
 }
 
+/// Sets the status of the holder unit, from which other hosts learn the keys that guard the service.
+pub(super) fn report_lock(held: &HeldLock, is_ready: bool) -> anyhow::Result<()> {
+    let text = format!("holds the lock on {}", held.key);
+    own_unit::report(&UnitReport::new(UnitState::Active, &text).to_line_with_keys(&held.keys()), is_ready)
+}
+
 pub(super) struct HolderUnit {
     /// The name of the holder unit.
     name: String,
@@ -230,13 +236,10 @@ impl HolderUnit {
         let lines: String = environment.iter().map(|(variable, value)| format!("{variable}={value}\n")).collect();
         self.write(ENVIRONMENT_FILE, &lines)?;
         self.write_deadline(HELD_FILE)?;
-        let text = format!("holds the lock on {}", held.key);
-        let keys: Vec<String> = held.former_keys.iter().chain([&held.key]).cloned().collect();
-        let status = UnitReport::new(UnitState::Active, &text).to_line_with_keys(&keys);
-        own_unit::report(&status, false)?;
-        self.service.output.note(&format!("{text}; {} is started", self.service.name));
+        report_lock(held, false)?;
+        self.service.output.note(&format!("holds the lock on {}; {} is started", held.key, self.service.name));
         let has_started = self.service.start(mode).await?;
-        own_unit::report(&status, true)?;
+        report_lock(held, true)?;
         Ok(has_started)
     }
 

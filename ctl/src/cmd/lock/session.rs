@@ -32,8 +32,8 @@ pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lock that a session has acquired.
 pub(super) struct HeldLock {
     pub(super) key: String,
-    /// Further keys that the session has locked together with `key`.
-    pub(super) former_keys: Vec<String>,
+    /// Further keys that the session has locked together with `key`, for as long as the work depends on them.
+    pub(super) former_keys: RefCell<Vec<String>>,
     pub(super) fencing_token: u64,
     /// The value that the key has got.
     pub(super) value: Vec<u8>,
@@ -43,8 +43,10 @@ pub(super) struct HeldLock {
 
 impl HeldLock {
     /// Returns all keys, with the one on which others wait last.
-    fn keys(&self) -> impl Iterator<Item = &String> {
-        self.former_keys.iter().chain([&self.key])
+    pub(super) fn keys(&self) -> Vec<String> {
+        let mut keys = self.former_keys.borrow().clone();
+        keys.push(self.key.clone());
+        keys
     }
 }
 
@@ -357,8 +359,13 @@ impl<'c> Session<'c> {
         let may_resume = held.exclusive_until.is_some() && self.is_overdue();
         let why = if session_exists { "its key was released or deleted" } else { "its session has ended" };
         let possible_loss = || Ok(Some(LockLoss { why: why.to_owned(), kill_at: sent + self.lease.stop_time }));
-        for key in held.keys() {
-            let entry = match self.read(key).await {
+        for key in &held.keys() {
+            let read = self.read(key).await;
+            // This may be a former key that the holder has released meanwhile.
+            if !held.keys().contains(key) {
+                continue;
+            }
+            let entry = match read {
                 Ok(Some(entry)) => entry,
                 Ok(None) => return possible_loss(),
                 Err(_) if !session_exists && !may_resume => return possible_loss(),
@@ -439,7 +446,7 @@ impl<'c> Session<'c> {
     /// result, provided that the key is free and still has the record of its start.
     async fn try_release(&self, held: &HeldLock, value: &[u8]) -> anyhow::Result<()> {
         let mut is_released = false;
-        for key in held.keys() {
+        for key in &held.keys() {
             is_released = self.release_key(key, &self.id(), value).await?;
         }
         let is_periodic_job = held.exclusive_until.is_some();
@@ -465,6 +472,17 @@ impl<'c> Session<'c> {
                 self.note_failed_cleanup(&error.into());
             }
         }
+    }
+
+    /// Releases those of these keys that the session holds, because no host uses them any more. The token may have lost its permission.
+    pub(super) async fn release_unused(&self, keys: &[String]) -> Result<(), ClientError> {
+        for key in keys {
+            match self.release_key(key, &self.id(), &[]).await {
+                Err(error) if error.status() != Some(403) => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the session still held the key. Otherwise this writes nothing, but frees a key that is blocked for that session.

@@ -17,7 +17,7 @@ use crate::{
 };
 use anyhow::bail;
 use konsul_api::{kv::KvEntry, text::escape_single_line};
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout of one blocking query.
@@ -197,7 +197,7 @@ impl<'c> Waiter<'c> {
                 LockResponse::Locked { fencing_token } => {
                     let held = HeldLock {
                         key: key.to_owned(),
-                        former_keys: Vec::new(),
+                        former_keys: RefCell::default(),
                         fencing_token,
                         value,
                         exclusive_until,

@@ -5,11 +5,11 @@ use super::{
     pair::Pair,
     policy::{Decision, Facts, Health, Limits, Lock, Run, UnitPhase, decide},
     record::Record,
-    waiting::{POLL_INTERVAL, Taken, forget_former_keys},
+    waiting::{POLL_INTERVAL, Taken, are_former_keys_unused},
 };
 use crate::{
     cmd::lock::{
-        holder::{HolderUnit, LEASE},
+        holder::{HolderUnit, LEASE, report_lock},
         lease::Uptime,
         session::Session,
         systemctl::{ServiceState, StartMode},
@@ -140,12 +140,29 @@ impl<'r> Runner<'r> {
                 Decision::Move => context.output.note(&format!("{}; another host takes over", cause())),
                 Decision::Stay | Decision::Take => {
                     // After an error, the next round tries again.
-                    drop(forget_former_keys(keys, &pair, session, context).await);
+                    drop(self.release_former_keys(keys, &pair, session, context).await);
                     continue;
                 }
             }
             return health;
         }
+    }
+
+    /// Gives up the former keys if no host needs them. The file of the keys changes last, because operators then revoke the permission.
+    async fn release_former_keys(
+        &self,
+        keys: &mut Keys,
+        pair: &Pair,
+        session: &Session<'_>,
+        context: &Context,
+    ) -> anyhow::Result<()> {
+        if are_former_keys_unused(keys, pair, session, context).await? {
+            self.taken.held.former_keys.borrow_mut().clear();
+            report_lock(&self.taken.held, false)?;
+            session.release_unused(keys.former()).await?;
+            keys.forget_former();
+        }
+        Ok(())
     }
 
     /// Starts the service, waits until it has ended, and describes that end.

@@ -19,7 +19,7 @@ use crate::{
 };
 use anyhow::{Context as _, bail, ensure};
 use konsul_api::kv::KvEntry;
-use std::{collections::BTreeMap, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The longest time between two looks at this host while another one has the lock.
@@ -216,7 +216,11 @@ impl Waiter<'_> {
                 }
             }
         }
-        forget_former_keys(self.keys, pair, self.session, self.context).await?;
+        if are_former_keys_unused(self.keys, pair, self.session, self.context).await? {
+            // A session that has outlasted a restart may hold them.
+            self.session.release_unused(self.keys.former()).await?;
+            self.keys.forget_former();
+        }
         for key in self.keys.all().to_vec() {
             let permitted = self.require_permission(&key).await;
             if self.keys.current() == Some(&key) {
@@ -297,7 +301,7 @@ impl Waiter<'_> {
     /// Locks all keys in one transaction, unless one of them has changed since it was read.
     async fn take(&mut self, entries: &Entries, host: String, mut found: Record) -> anyhow::Result<Option<Taken>> {
         let key = self.keys.current().unwrap_or_default().to_owned();
-        let former_keys = self.keys.former().to_vec();
+        let former_keys = RefCell::new(self.keys.former().to_vec());
         let locks: Vec<_> =
             entries.all.iter().map(|(key, entry)| (key.as_str(), Expected::Unchanged(entry.as_ref()))).collect();
         let mut value = found.held_by(&host).to_value();
@@ -341,22 +345,22 @@ pub(super) fn readiness_by_record(record: &Record, host: &str) -> Readiness {
     }
 }
 
-/// Forgets the former keys if no other host can depend on them: each has reported the current key, also those that still have a former
+/// Returns whether no other host can depend on the former keys: each has reported the current key, also those that still have a former
 /// name of the service, and no holder has a former key alone. Before the upgrade is finalized, a host could return to its former key.
-pub(super) async fn forget_former_keys(
-    keys: &mut Keys,
+pub(super) async fn are_former_keys_unused(
+    keys: &Keys,
     pair: &Pair,
     session: &Session<'_>,
     context: &Context,
-) -> anyhow::Result<()> {
-    let Some(own) = &pair.own else { return Ok(()) };
-    let Some(current) = keys.current() else { return Ok(()) };
+) -> anyhow::Result<bool> {
+    let Some(own) = &pair.own else { return Ok(false) };
+    let Some(current) = keys.current() else { return Ok(false) };
     let current = [current.to_owned()];
     let has_moved = |instance: &_| pair::reports_as_newest(instance, &current[0]);
     let is_due = !keys.former().is_empty() && session.has_lease_rule() && current[0] == key_of(&own.service_name);
     // A host that sees no other one cannot tell whether those have registered the service yet.
     if !is_due || pair.others.is_empty() || !pair.others.iter().all(has_moved) {
-        return Ok(());
+        return Ok(false);
     }
     let session_on = async |key: &str| match context.client.list::<KvEntry>(Path::kv(key)).await {
         Ok(mut entries) => Ok(entries.pop().and_then(|entry| entry.session)),
@@ -372,11 +376,10 @@ pub(super) async fn forget_former_keys(
         let mut holders = instances.iter().filter(|it| it.holder_check().is_some() && it.node.node != own.node);
         let former_holder = session_on(key).await?;
         if !holders.all(has_moved) || (former_holder.is_some() && former_holder != holder) {
-            return Ok(());
+            return Ok(false);
         }
     }
-    keys.forget_former();
-    Ok(())
+    Ok(true)
 }
 
 fn is_denied(error: &anyhow::Error) -> bool {
