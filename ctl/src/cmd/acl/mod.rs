@@ -12,7 +12,7 @@ mod token;
 use crate::cluster::links::fetch_links;
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
-    client::{ApiRequest, Client, path::Path},
+    client::{ApiRequest, Client, ClientError, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     output::{self, yes_no},
@@ -125,6 +125,14 @@ pub(crate) struct PermissionArgs {
 }
 
 pub(crate) async fn run(acl: AclCommand, context: &Context) -> anyhow::Result<Exit> {
+    Box::pin(dispatch(acl, context)).await.map_err(|error| match error.downcast_ref().and_then(ClientError::status) {
+        Some(401) => error
+            .context("access control is off; `sudo konsulctl acl enable --watch` begins with it, and refuses nothing"),
+        Some(_) | None => error,
+    })
+}
+
+async fn dispatch(acl: AclCommand, context: &Context) -> anyhow::Result<Exit> {
     match acl {
         AclCommand::Enable(args) => enable(&args, context).await,
         AclCommand::Disable => disable(context).await,
