@@ -141,6 +141,21 @@ is_unchanged() { [[ $(unit "$@" --json | jq .changed) == false ]]; }
   unit remove nginx
 }
 
+@test "an application that starts while its check fails keeps running, and returns to DNS when the check passes" {
+  local page=(service page --port 8081 --http /health)
+  echo fine | put_file 2 /srv/page/health
+  put_unit 2 page TimeoutStartSec=9s 'ExecStart=python3 -m http.server --directory /srv/page 8081'
+  unit "${page[@]}"
+  on 2 rm /srv/page/health
+  on 2 systemctl restart page
+  run unit "${page[@]}" --wait 5s
+  echo "$output"
+  [[ $status != 0 && $output == *404* ]]
+  on 2 touch /srv/page/health
+  [[ $(unit "${page[@]}") == *"unchanged: page is in DNS"* ]]
+  unit remove page
+}
+
 @test "a running unit becomes a pair by its alias, and is stopped before it loses its guard" {
   refused "accepts connections only on localhost" standby cache --unit redis --port 6379
   unit standby cache --unit redis --port 6379 --address 127.0.0.1

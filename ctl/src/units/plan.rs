@@ -3,7 +3,7 @@
 //! The order of the steps makes each interruption safe:
 //!
 //! - The settings come first, so the restart that they cause precedes the entry into DNS.
-//! - The drop-in of a service comes last, after its checks have passed. With a wrong port, it would fail each later start.
+//! - The drop-in of a service comes last, after its checks have passed. With a wrong port, it would delay each later start.
 //! - A unit is stopped and disabled before its guard is removed, or it would run on all hosts.
 
 use super::{
@@ -234,7 +234,7 @@ fn wanted_files(request: &Request, target: &Target, host: &Host) -> anyhow::Resu
     match &request.form {
         Form::Service(endpoint) => {
             let has_curl = Path::new("/usr/bin/curl").exists();
-            let wait = endpoint.probe.as_ref().map(|probe| recipe::wait_command(probe, has_curl));
+            let wait = endpoint.probe.as_ref().map(|probe| recipe::wait_command(probe, service, has_curl));
             wanted.drop_in = Some(recipe::service_drop_in(name, service, &target.files, wait));
         }
         Form::Standby(_) => wanted.guards.push(recipe::pair_guard(name, service, &file::read_text(PAIR_TEMPLATE)?)),

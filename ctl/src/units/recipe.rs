@@ -5,9 +5,12 @@ use super::{
     request::{Endpoint, Form, OnChange, Probe, Request, Settings},
     systemd::{Unit, UnitFile},
 };
-use crate::{client::server::ADMIN_SOCKET, format::hcl::quote_string};
+use crate::{
+    client::server::ADMIN_SOCKET,
+    format::{duration, hcl::quote_string},
+};
 use konsul_api::unit_report::settings_service;
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 pub(super) const DROP_IN: &str = "konsul.conf";
 pub(super) const PAIR_GUARD: &str = "lock.conf";
@@ -15,6 +18,8 @@ pub(super) const JOB_GUARD: &str = "once.conf";
 const CREDENTIAL_DROP_IN: &str = "konsul-settings.conf";
 /// `konsulctl drain` waits 5 s, so a failing check has to take an instance out of DNS well within that time.
 const CHECK_INTERVAL: &str = "2s";
+/// Stands in for the `TimeoutStartSec=` of a unit without one, so that a failing check cannot delay the boot forever.
+const START_TIMEOUT_DEFAULT: Duration = Duration::from_secs(90);
 
 pub(super) fn pair_holder(stem: &str) -> String {
     format!("konsul-failover@{stem}.service")
@@ -69,14 +74,7 @@ fn service_block(name: &str, endpoint: &Endpoint, units: &[&str]) -> String {
 /// Returns the drop-in that lets a start wait until the application answers, and a stop until clients have left.
 pub(super) fn service_drop_in(name: &str, service: &Unit, files: &[UnitFile], wait: Option<String>) -> OwnFile {
     let mut lines = vec!["[Service]".to_owned()];
-    if let Some(command) = wait {
-        lines.push(format!("ExecStartPost={command}"));
-        // By default, a start script has no time limit, so the wait for a broken application would never end.
-        let has_limit = earlier_assignments(files).any(|(name, _)| name == "TimeoutSec" || name == "TimeoutStartSec");
-        if service.get("Type") == "oneshot" && !has_limit {
-            lines.push("TimeoutStartSec=90s".to_owned());
-        }
-    }
+    lines.extend(wait.map(|command| format!("ExecStartPost={command}")));
     let own_stops = stop_commands(files);
     if !own_stops.is_empty() {
         lines.push("# The drain has to come first, so the unit's own lines are cleared and repeated.".to_owned());
@@ -118,9 +116,13 @@ fn has_short_stop_timeout(files: &[UnitFile]) -> bool {
     timeout.ends_with("ms") || seconds.is_ok_and(|seconds| (1..30).contains(&seconds))
 }
 
-/// Returns the command that ends when the application answers, and fails as soon as it has exited. A start script has no main process, so
-/// `MAINPID` is empty, and only the timeout of the start ends the wait.
-pub(super) fn wait_command(probe: &Probe, has_curl: bool) -> String {
+/// Returns the command that ends when the application answers or has exited. A start script has no main process, so `MAINPID` is empty.
+///
+/// systemd stops the application if this command fails or reaches `TimeoutStartSec=`. So the command gives up earlier, and its result is
+/// ignored. The checks keep the instance out of DNS, and systemd still fails the start if the main process has failed.
+pub(super) fn wait_command(probe: &Probe, service: &Unit, has_curl: bool) -> String {
+    let start_timeout = duration::parse(service.get("TimeoutStartUSec")).unwrap_or(START_TIMEOUT_DEFAULT);
+    let seconds = (start_timeout * 2 / 3).as_secs_f64();
     let attempt = match &probe.url {
         Some(url) if has_curl => format!(
             "curl --fail --silent --location --globoff --noproxy \"*\" --max-time 10 \"{}\" >/dev/null",
@@ -128,7 +130,7 @@ pub(super) fn wait_command(probe: &Probe, has_curl: bool) -> String {
         ),
         Some(_) | None => format!(": 2>/dev/null </dev/tcp/{}/{}", probe.host, probe.port),
     };
-    format!("+/bin/bash -c 'until {attempt}; do test -e /proc/$MAINPID || exit; sleep 1; done'")
+    format!("-+timeout {seconds} /bin/bash -c 'until {attempt}; do test -e /proc/$MAINPID || exit; sleep 1; done'")
 }
 
 /// Returns the files that keep the settings up to date, and hand them to the application.
@@ -214,13 +216,16 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_after_a_start_script_has_a_time_limit() {
-        for (kind, lines, expected) in
-            [("oneshot", "", true), ("oneshot", "TimeoutSec=5min", false), ("simple", "", false)]
+    fn the_wait_cannot_fail_and_ends_before_systemd_would_stop_the_application() {
+        let probe = Probe { host: "localhost".to_owned(), port: 80, url: Some("http://localhost:80/".to_owned()) };
+        for (limit, seconds) in
+            [("1min 30s", "60"), ("15s", "10"), ("10min", "400"), ("750ms", "0.5"), ("infinity", "60")]
         {
-            let service = Unit::parse(&format!("Id=a.service\nType={kind}"));
-            let file = service_drop_in("a", &service, &[unit_file("a.service", lines)], Some("wait".to_owned()));
-            assert_eq!(file.text.contains("TimeoutStartSec=90s"), expected, "{kind} {lines}");
+            let service = Unit::parse(&format!("TimeoutStartUSec={limit}"));
+            for has_curl in [true, false] {
+                let command = wait_command(&probe, &service, has_curl);
+                assert!(command.starts_with(&format!("-+timeout {seconds} ")), "{limit}: {command}");
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 const PROPERTIES: &str = "Id,LoadState,LoadError,ActiveState,SubState,Result,Job,StatusText,UnitFileState,Transient,\
-    FragmentPath,DropInPaths,Type,RemainAfterExit,User,DynamicUser,ProtectHome,PrivateTmp,CanReload,Restart,\
+    FragmentPath,DropInPaths,Type,RemainAfterExit,User,DynamicUser,ProtectHome,PrivateTmp,CanReload,Restart,TimeoutStartUSec,\
     MainPID,ExecStart,ConsistsOf,TriggeredBy,WantedBy,RequiredBy,Unit,Requires,Wants,BindsTo,TimersCalendar,NextElapseUSecRealtime";
 /// How many lines of the journal explain a failure.
 const JOURNAL_LINES: &str = "8";
