@@ -120,6 +120,9 @@ is_unchanged() { [[ $(unit "$@" --json | jq .changed) == false ]]; }
   refused "sudo konsulctl nodes allow n2 nginx" service nginx --settings /etc/nginx/settings
   refused "sudo konsulctl nodes allow n2 nginx" standby nginx
   refused "sudo konsulctl nodes allow n2 shop" service shop --unit nginx --port 80
+  printf '%s\n' '[Socket]' ListenStream=8090 | put_file 2 /etc/systemd/system/activated.socket
+  put_unit 2 activated 'ExecStart=sleep infinity' '[Unit]' Requires=activated.socket
+  refused ConditionPathExists=/run/konsul-lock/activated/held standby web --unit activated
   put_unit 2 dropping 'ExecStart=setpriv --reuid web sleep infinity'
   on 2 systemctl start dropping
   refused "add --owner web" service web --unit dropping --settings /etc/dropping/settings

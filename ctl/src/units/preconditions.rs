@@ -23,7 +23,6 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const REFERENCE: &str = "/usr/share/doc/konsul/daemon/docs/units.md";
 /// How long a grant that has just been made, or an application that has just been started, may need.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,15 +117,26 @@ pub(super) fn check_guard(service: &Unit, files: &[UnitFile]) -> anyhow::Result<
     }
     for socket in service.words("TriggeredBy").filter(|unit| unit.ends_with(".socket")) {
         let socket = Unit::show(socket)?;
-        let is_in_use = socket.is_active() || socket.get("UnitFileState") == "enabled";
-        if is_in_use && !socket.files()?.iter().any(|file| file.text.contains("/run/konsul-lock/")) {
-            let id = socket.id();
-            return refuse(format!(
-                "{id} would accept connections on a standby; disable it, or guard it as {REFERENCE} describes"
-            ));
-        }
+        check_socket(service, &socket, &socket.files()?)?;
     }
     Ok(())
+}
+
+/// Checks that a socket listens only under the lock of its service. Its present state shows nothing, because the service may start it.
+fn check_socket(service: &Unit, socket: &Unit, files: &[UnitFile]) -> anyhow::Result<()> {
+    let held = format!("/run/konsul-lock/{}/held", service.stem());
+    let is_guard = |(setting, path): (String, String)| {
+        setting == "ConditionPathExists" && path.replace("%N", socket.stem()) == held
+    };
+    if files.iter().flat_map(|file| file.assignments("Unit")).any(is_guard) {
+        return Ok(());
+    }
+    let id = socket.id();
+    refuse(format!(
+        "{id} would accept connections on a standby. If {} does not need it, mask it. Otherwise make sure that the service has \
+         Requires={id}, and add these lines with `systemctl edit {id}`:\n[Unit]\nConditionPathExists={held}",
+        service.id()
+    ))
 }
 
 /// Checks that the timer has periods, and that only the holder will start its job.
@@ -377,6 +387,24 @@ mod tests {
         }
         let with_drain = format!("{text}ExecStop={}", drain_command("a"));
         assert!(check_drain("a", &[unit_file("override.conf", &with_drain)]).is_ok());
+    }
+
+    #[test]
+    fn a_socket_needs_the_lock_of_its_service_even_if_it_is_neither_active_nor_enabled() {
+        let service = Unit::parse("Id=a.service");
+        let line = "ConditionPathExists=/run/konsul-lock/a/held";
+        let with_specifier = "ConditionPathExists=/run/konsul-lock/%N/held";
+        for (id, text, is_refused) in [
+            ("a.socket", "", true),
+            ("a.socket", "#ConditionPathExists=/run/konsul-lock/a/held", true),
+            ("a.socket", with_specifier, false),
+            ("b.socket", with_specifier, true),
+            ("b.socket", line, false),
+        ] {
+            let socket = Unit::parse(&format!("Id={id}\nActiveState=inactive\nUnitFileState=static"));
+            let found = refusal(check_socket(&service, &socket, &[unit_file(id, &format!("[Unit]\n{text}"))]));
+            assert_eq!(found.ends_with(line), is_refused, "{id} {text}: {found}");
+        }
     }
 
     #[test]
