@@ -20,6 +20,8 @@ pub const UNAPPLIED_TEXT: &str = "a change is not applied: ";
 
 /// The beginning of the name of a holder unit that runs a service on one host at a time.
 const HOLDER_PREFIX: &str = "konsul-failover@";
+/// Follows the name of an application in that of its [`settings_service`].
+const SETTINGS_SUFFIX: &str = "-settings";
 
 /// Returns the service that this unit guards, if it is the holder unit of a standby pair.
 pub fn guarded_service(unit: &str) -> Option<&str> {
@@ -28,7 +30,12 @@ pub fn guarded_service(unit: &str) -> Option<&str> {
 
 /// Returns the name of the service whose check reports a change that a host cannot apply to this application.
 pub fn settings_service(name: &str) -> String {
-    format!("{name}-settings")
+    format!("{name}{SETTINGS_SUFFIX}")
+}
+
+/// Returns the application whose [`settings_service`] has this name.
+pub fn app_of_settings_service(service: &str) -> Option<&str> {
+    service.strip_suffix(SETTINGS_SUFFIX)
 }
 
 /// Returns the holder unit that the output of a check describes. An output without values names it only in its text.

@@ -242,7 +242,7 @@ impl<'v> CatalogRows<'v> {
 }
 
 /// The name of the service whose instances are the members.
-const CONSUL_SERVICE_NAME: &str = "consul";
+pub(crate) const CONSUL_SERVICE_NAME: &str = "consul";
 
 /// The version of Consul that this API is compatible with. Clients behave differently for different versions.
 pub const CONSUL_VERSION: &str = "1.8.7";

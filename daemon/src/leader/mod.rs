@@ -23,6 +23,7 @@ mod signing_keys;
 
 pub use autopilot::resignation::{MESSAGE_TAG as RESIGNATION_TAG, Resignations};
 pub use autopilot::{Report, ServerReport};
+pub(crate) use members::CONSUL_SERVICE_NAME;
 pub use members::CONSUL_VERSION;
 
 use crate::audit::Audit;

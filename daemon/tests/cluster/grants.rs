@@ -50,6 +50,9 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
     root_gets(web, "PUT /v1/agent/service/register", &service, 200);
     root_gets(other, "PUT /v1/agent/service/register", &service, 403);
     root_gets(other, "PUT /v1/agent/service/register", r#"{"Name":"cache"}"#, 200);
+    for (host, name, status) in [(other, "Consul", 403), (other, "Web-Settings", 403), (web, "web-settings", 200)] {
+        root_gets(host, "PUT /v1/agent/service/register", &json!({ "Name": name }).to_string(), status);
+    }
     root_gets(web, "PUT /v1/agent/check/warn/service:Web?note=hush", "", 200);
     let health = |host| root_gets(host, "GET /v1/health/service/web", "", 200).text();
     wait_until("the host sees the output of its check", || ensure(health(web).contains("hush"), health(web)));

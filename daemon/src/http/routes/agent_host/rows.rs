@@ -13,11 +13,13 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, text_value, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::routes::catalog::own_node;
+use crate::leader::CONSUL_SERVICE_NAME;
 use crate::upstream::difference::{Offer, ReadKind, RequestKey, SharedDigest, mark_as_difference};
 use hyper::Response;
 use hyper::header::HeaderValue;
 use konsul_api::text::hex;
 use konsul_api::time::millis;
+use konsul_api::unit_report::app_of_settings_service;
 use konsul_replication::raft::{self, Consistency, ReadError};
 use konsul_state::{
     AclMode, CatalogWrite, Command, Level, Node, Registration, RegistrationOrigin, Resource, SERF_HEALTH,
@@ -216,12 +218,24 @@ fn authorize_write(view: &View, request: &ApiRequest<'_>, write: &CatalogWrite<'
     Ok(())
 }
 
-/// Refuses a service whose name is that of an application which the host was not granted.
+/// Refuses the service of the servers, and the services of an application which the host was not granted.
 fn require_grant(view: &View, host: &str, service: &str) -> Result<(), ApiError> {
-    if view.acl_mode()? != AclMode::On || !view.lacks_grant_for_service(host, service)? {
+    if view.acl_mode()? != AclMode::On {
         return Ok(());
     }
-    let advice = grant_advice(host, &service.to_ascii_lowercase());
+    let name = service.to_ascii_lowercase();
+    if name == CONSUL_SERVICE_NAME {
+        return Err(ApiError::forbidden("the service consul lists the servers; give this service another name"));
+    }
+    // A standby trusts the settings service of its pair, so it belongs to the application, unless it is an application itself.
+    let app = match app_of_settings_service(&name) {
+        Some(app) if !view.is_reserved_for_app(&name)? => app,
+        Some(_) | None => name.as_str(),
+    };
+    if !view.lacks_grant_for_service(host, app)? {
+        return Ok(());
+    }
+    let advice = grant_advice(host, app);
     let text = format!("Permission denied: the host {host} needs a grant to register the service {service}; {advice}");
     let missing =
         MissingPermission { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
