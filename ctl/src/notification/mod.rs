@@ -8,6 +8,7 @@
 mod debouncer;
 mod delivery;
 mod delivery_test_socket;
+mod handover;
 mod message;
 mod mixed_versions;
 mod outage;
@@ -24,7 +25,8 @@ use crate::{
 };
 use anyhow::bail;
 use debouncer::{AlertDelays, ProblemDebouncer};
-use delivery::{RetryState, SEND_TIMEOUT};
+use delivery::RetryState;
+use handover::AttemptTracker;
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
@@ -32,9 +34,9 @@ use konsul_api::{
 };
 use message::{Message, ProblemChanges, ProblemEntry, ProblemResolution, one_line};
 use outage::{OutageTracker, uptime};
+use record::StoredNotifierState;
 #[cfg(test)]
 pub(crate) use record::message_text_for;
-use record::{DeliveryAttempt, SharedNotifierState, StoredNotifierState};
 use resolution::ResolutionEvidence;
 use settings::Settings;
 use std::{
@@ -47,8 +49,6 @@ const PROBLEMS_PATH: &str = "/v1/cluster/problems?all";
 /// Pause between two polls of the cluster.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// If nothing has changed for this time since another host began to send a message, its attempt has ended. It takes less.
-const OTHER_SENDER_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(15));
 /// How much longer the other hosts wait than that of the leader, if the time for a problem is not shorter.
 const FOLLOWER_EXTRA_DELAY: Duration = Duration::from_secs(60);
 
@@ -166,8 +166,7 @@ struct Notifier<'c> {
     /// The id of the last message that the receiver has accepted. If it is still in the record, it only has to be removed there.
     last_delivery: Option<String>,
     retry: RetryState,
-    /// The last attempt to send the first message, by any host, and since when this host knows of it.
-    last_seen_attempt: Option<(DeliveryAttempt, Instant)>,
+    attempts: AttemptTracker,
     /// The error of the last round. A repeated error is not printed again.
     last_error: Option<String>,
 }
@@ -184,7 +183,7 @@ impl<'c> Notifier<'c> {
             outage_tracker,
             last_delivery: None,
             retry,
-            last_seen_attempt: None,
+            attempts: AttemptTracker::default(),
             last_error: None,
         }
     }
@@ -321,7 +320,8 @@ impl<'c> Notifier<'c> {
                 }
                 continue;
             }
-            if !self.track_attempt_and_check_turn(&stored.record, node, is_sender) {
+            let delay = self.follower_delay(is_sender);
+            if !self.attempts.may_send(&stored.record, node, delay, Instant::now()) {
                 return Ok(());
             }
             if let Some(error) = self.retry.error_during_backoff(Instant::now()) {
@@ -336,7 +336,7 @@ impl<'c> Notifier<'c> {
                 // The status of the cluster shows this text. If the write fails, the next attempt repeats it.
                 let mut stored = StoredNotifierState::read(client).await?;
                 if stored.record.next_message().is_some_and(|next| next.id == message.id) {
-                    stored.record.failure = format!("{error:#}");
+                    stored.record.fail_attempt(node, format!("{error:#}"));
                     stored.write(client).await?;
                 }
                 return Err(error);
@@ -344,23 +344,6 @@ impl<'c> Notifier<'c> {
             self.last_delivery = Some(message.id);
             is_sender = true;
         }
-    }
-
-    /// Records since when this host has known the current attempt to send the oldest message. Returns whether this host may send it now,
-    /// which depends on the host that began the attempt, if any.
-    fn track_attempt_and_check_turn(&mut self, record: &SharedNotifierState, node: &str, is_sender: bool) -> bool {
-        let Some(attempt) = record.current_attempt() else { return false };
-        let since = match &self.last_seen_attempt {
-            Some((known, since)) if *known == attempt => *since,
-            Some(_) | None => Instant::now(),
-        };
-        let wait = match attempt.sender.as_deref() {
-            Some(sender) if sender == node => Duration::ZERO,
-            Some(_) => OTHER_SENDER_TIMEOUT,
-            None => self.follower_delay(is_sender),
-        };
-        self.last_seen_attempt = Some((attempt, since));
-        since.elapsed() >= wait
     }
 
     /// Asks the node of this host about the cluster.

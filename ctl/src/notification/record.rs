@@ -35,7 +35,7 @@ pub(super) struct SharedNotifierState {
     pub(super) announced: BTreeMap<String, ProblemEntry>,
     /// The messages that wait, the oldest first.
     queue: VecDeque<Message>,
-    /// The node whose host sends the first of them.
+    /// The node whose host is sending the first of them.
     pub(super) sender: Option<String>,
     /// The number of attempts to send it.
     attempts: u64,
@@ -177,6 +177,14 @@ impl SharedNotifierState {
         self.attempts += 1;
     }
 
+    /// Records that the attempt of this node has failed, so that another host may try.
+    pub(super) fn fail_attempt(&mut self, node: &str, failure: String) {
+        self.failure = failure;
+        if self.sender.as_deref() == Some(node) {
+            self.sender = None;
+        }
+    }
+
     /// Returns a value that changes with each attempt of any host.
     pub(super) fn current_attempt(&self) -> Option<DeliveryAttempt> {
         let message_id = self.queue.front()?.id.clone();
@@ -200,7 +208,7 @@ impl SharedNotifierState {
 /// An attempt to send the first message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DeliveryAttempt {
-    message_id: String,
+    pub(super) message_id: String,
     pub(super) sender: Option<String>,
     number: u64,
 }
