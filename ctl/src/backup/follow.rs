@@ -19,8 +19,9 @@ use super::{
     log_health::{self, LogArchiverHealth},
     report, restorable_period,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
+    settings_trial::{self, BucketTrial},
 };
-use crate::{context::Context, exit::Exit, file::ScratchFile, host::interrupt::StopSignals};
+use crate::{backup_conf::BackupConf, context::Context, exit::Exit, file::ScratchFile, host::interrupt::StopSignals};
 use anyhow::Context as _;
 use konsul_api::{
     archive::{BackupOperation, SegmentInfo},
@@ -50,6 +51,10 @@ const QUEUED_SEGMENTS_MAX: usize = 1_000;
 const SEGMENTS_BETWEEN_PRUNES: u32 = 300;
 /// The longest pause between two reports of a failure.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
+/// Pause after a trial of the settings has passed.
+const TRIAL_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Pause after a trial has failed, or was not needed.
+const TRIAL_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The options of `konsulctl snapshot follow`, whose help explains them.
 #[derive(Debug, Clone)]
@@ -155,8 +160,10 @@ impl LogArchiver<'_> {
         {
             let mut stop = StopSignals::listen()?;
             let reports = Box::pin(self.report_loop());
+            let uses_stored_settings = BackupConf::is_service() && BackupConf::read().is_stored;
             tokio::select! {
                 refused = self.fetch_loop() => return Err(refused),
+                refused = Box::pin(self.trial_loop()), if uses_stored_settings => return Err(refused),
                 never = reports, if args.scheduled && !args.destination.holds_only_extra_copies() => match never {},
                 () = stop.recv() => {}
             }
@@ -200,6 +207,29 @@ impl LogArchiver<'_> {
         tokio::select! {
             never = health.report_periodically(pause, args.check_settings, context) => never,
             never = continuity.compare_with_records(&args.destination, health, context) => never,
+        }
+    }
+
+    /// Tries the settings while another host archives the log, so that a fault of this host is reported before it leads. A server that
+    /// joined later, or was down, has missed the trial of `settings set`. Ends when the keys of the bucket are rejected.
+    async fn trial_loop(&self) -> anyhow::Error {
+        let LogArchiverOptions { destination, recipients, .. } = self.args;
+        let failure = &self.health.trial_failure;
+        loop {
+            let is_idle = matches!(job_assignment::skip_reason(destination, self.context).await, Ok(Some(_)));
+            if is_idle || failure.is_set() {
+                let trial =
+                    settings_trial::try_destination(destination, recipients, BucketTrial::Listing, self.context);
+                match Box::pin(trial).await.context("this server cannot take over the backups") {
+                    Ok(()) => {
+                        failure.clear();
+                        sleep(TRIAL_INTERVAL).await;
+                    }
+                    Err(error) if self.needs_new_credentials(&error) => return error,
+                    Err(error) => failure.set(format!("{error:#}"), self.context.output),
+                }
+            }
+            sleep(TRIAL_RETRY_DELAY).await;
         }
     }
 

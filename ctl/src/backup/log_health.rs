@@ -67,6 +67,8 @@ pub(crate) struct LogArchiverHealth {
     pub(crate) write_failure: CurrentFailure,
     /// The destination is not the one that has the earlier backups, or this host could not write to that one.
     pub(crate) wrong_destination: CurrentFailure,
+    /// This host has tried the settings while another one archived the log, and could not use them.
+    pub(crate) trial_failure: CurrentFailure,
     destination_corrected: Notify,
     /// Whether this host has archived the log for other recipients before, and has saved no archive for the present ones yet.
     pub(crate) has_new_recipients: Cell<bool>,
@@ -126,7 +128,7 @@ impl LogArchiverHealth {
         let mut cleared_kinds = Vec::new();
         loop {
             timeout(pause, self.destination_corrected.notified()).await.unwrap_or(());
-            let fault = [&self.write_failure, &self.read_failure, &self.wrong_destination]
+            let fault = [&self.write_failure, &self.read_failure, &self.wrong_destination, &self.trial_failure]
                 .into_iter()
                 .find_map(|fault| fault.0.borrow().clone());
             let faults = Vec::from_iter(fault);

@@ -33,6 +33,15 @@ const UNUSABLE_DIRS: [&str; 7] = ["/tmp", "/var/tmp", "/run", "/dev", "/home", "
 /// Returns the mistakes in settings, each in one sentence.
 pub(crate) type FindMistakes = fn(&BackupConf) -> Vec<String>;
 
+/// What a trial does in a bucket.
+#[derive(Clone, Copy)]
+pub(super) enum BucketTrial {
+    /// Writes, lists, reads and deletes an object.
+    AllPermissions,
+    /// For a trial that is repeated. Imported keys may lack the permission to delete, so that each repetition would leave an object.
+    Listing,
+}
+
 /// Answers the requests of the cluster. Returns when systemd has to start the service again.
 pub(crate) async fn serve(find_mistakes: FindMistakes, context: &Context) -> anyhow::Result<()> {
     let client = SettingsClient::for_service(context)?;
@@ -107,19 +116,32 @@ async fn try_settings(
     if let Some(mistake) = find_mistakes(&conf).first() {
         bail!("{mistake}");
     }
-    let recipients = Recipients::from_conf(&conf);
+    let destination = BackupLocation::default_destination();
+    let tried =
+        try_destination(&destination, &Recipients::from_conf(&conf), BucketTrial::AllPermissions, context).await;
+    tried.map_err(|error| anyhow::anyhow!(conf.with_setting_names(&format!("{error:#}"))))?;
+    Ok(TrialAnswer::default())
+}
+
+/// Fails if this process cannot encrypt for the recipients, or cannot use the destination.
+pub(super) async fn try_destination(
+    destination: &BackupLocation,
+    recipients: &Recipients,
+    bucket_trial: BucketTrial,
+    context: &Context,
+) -> anyhow::Result<()> {
     if !recipients.is_empty() {
         recipients.check_accepted_by_age()?;
     }
-    match BackupLocation::default_destination() {
-        BackupLocation::Path(dir) => try_directory(&dir)?,
-        BackupLocation::Bucket(address) => {
-            let tried = timeout(BUCKET_TIMEOUT, Box::pin(try_bucket(&address, context))).await;
-            let tried = tried.with_context(|| format!("{address} does not answer within {BUCKET_TIMEOUT:?}"))?;
-            tried.map_err(|error| anyhow::anyhow!(conf.with_setting_names(&format!("{error:#}"))))?;
-        }
-    }
-    Ok(TrialAnswer::default())
+    let address = match destination {
+        BackupLocation::Path(dir) => return try_directory(dir),
+        BackupLocation::Bucket(address) => address,
+    };
+    let tried = match bucket_trial {
+        BucketTrial::AllPermissions => timeout(BUCKET_TIMEOUT, Box::pin(try_bucket(address, context))).await,
+        BucketTrial::Listing => timeout(BUCKET_TIMEOUT, Box::pin(try_listing(address, context))).await,
+    };
+    tried.with_context(|| format!("{address} does not answer within {BUCKET_TIMEOUT:?}"))?
 }
 
 /// A missing directory is not created. That would need root, and would hide a share that is not mounted.
@@ -143,12 +165,22 @@ fn try_directory(dir: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Needs each permission that backups need. The object has a prefix of its own, so that the list is short.
+/// Connects to a prefix below the destination, so that the list is short.
+async fn connect_below(address: &BucketAddress, prefix: &str, context: &Context) -> anyhow::Result<Bucket> {
+    let below = format!("{address}/{prefix}");
+    let address: BucketAddress = below.trim_start_matches("s3://").parse().map_err(anyhow::Error::msg)?;
+    Bucket::connect(&address, RETRY_TIME, context.output).await
+}
+
+async fn try_listing(address: &BucketAddress, context: &Context) -> anyhow::Result<()> {
+    connect_below(address, "trial", context).await?.list().await.map(drop)
+}
+
+/// Needs each permission that backups need.
 async fn try_bucket(address: &BucketAddress, context: &Context) -> anyhow::Result<()> {
     let name = "trial";
-    let unique = format!("{address}/trial-{}-{}-{}", host_name(), now_ms(), std::process::id());
-    let address: BucketAddress = unique.trim_start_matches("s3://").parse().map_err(anyhow::Error::msg)?;
-    let bucket = Bucket::connect(&address, RETRY_TIME, context.output).await?;
+    let unique = format!("trial-{}-{}-{}", host_name(), now_ms(), std::process::id());
+    let bucket = connect_below(address, &unique, context).await?;
     let mut file = ScratchFile::create()?;
     file.write(CONTENT)?;
     bucket.put(name, &file.path()).await.context("write")?;

@@ -142,7 +142,7 @@ pub(crate) fn wait_problems(node: &Node, expected: &[&str]) -> Problems {
 }
 
 /// Creates a private key, and returns its recipient.
-fn new_key(file: &Path) -> String {
+pub(crate) fn new_key(file: &Path) -> String {
     let made = String::from_utf8(Command::new("age-keygen").arg("-o").arg(file).output().unwrap().stderr).unwrap();
     made.trim().rsplit(' ').next().unwrap().to_owned()
 }

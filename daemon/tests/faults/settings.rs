@@ -1,6 +1,7 @@
 //! The stored settings, with the services of each server as real processes.
 
 use super::notifications::{SECRET, Webhook};
+use crate::discovery::moto::Moto;
 use crate::support::archives::put;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, agents, ctl, konsulctl, send_without_sudo, wait_until};
@@ -153,6 +154,33 @@ fn a_change_that_one_voter_cannot_use_changes_nothing_and_a_voter_that_is_down_g
         let reply = cluster.nodes[other].admin_request("GET", "/v1/internal/settings/host", b"").unwrap().to_string();
         ensure(reply.contains("/proc/self/cwd/share"), reply)
     });
+}
+
+#[test]
+fn a_follower_that_could_not_take_over_the_backups_is_a_problem_until_it_is_repaired() {
+    let cluster = Cluster::start(2);
+    let mut servers = Server::all(&cluster);
+    let store = Moto::<serde_json::Value>::start(include_str!("../support/s3.py"));
+    let info = |name: &str| store.startup_info[name].as_str().unwrap().to_owned();
+    let set = format!(
+        "settings set backup.to=s3://backups/konsul backup.endpoint={} backup.region=us-east-1 backup.recipient={} \
+         backup.log_options=--every=1s backup.credentials=-",
+        info("endpoint"),
+        super::backup_jobs::new_key(&cluster.dir.join("key"))
+    );
+    servers[cluster.leader()].run_ok(&set, &format!("{}:{}", info("access_key_id"), info("secret_access_key")));
+
+    // Like a host that has joined later, and lacks `age`.
+    let follower = &mut servers[cluster.followers()[0]];
+    let archiver = follower.command("snapshot job log").env("PATH", &follower.dir).stderr(Stdio::null()).spawn();
+    follower.services.push(archiver.unwrap());
+    let cause = wait_cause(follower.node, &format!("backup-log/{}", follower.node.name));
+    assert!(cause.contains("cannot take over the backups: run age"), "{cause}");
+
+    let path = std::env::var_os("PATH").unwrap();
+    let age = std::env::split_paths(&path).map(|dir| dir.join("age")).find(|file| file.exists()).unwrap();
+    std::os::unix::fs::symlink(age, follower.dir.join("age")).unwrap();
+    super::backup_jobs::wait_problems(follower.node, &[]);
 }
 
 #[test]
