@@ -30,9 +30,7 @@ pub(crate) fn token() -> Result<Option<HeaderValue>, String> {
 pub(super) fn token_for(server: &ServerAddress) -> Option<HeaderValue> {
     let is_of_environment =
         [TOKEN_VARIABLES, TOKEN_FILE_VARIABLES].iter().any(|names| tls::first_set_variable(names).is_some());
-    let is_this_server = |text: &String| text.parse::<ServerAddress>().is_ok_and(|named| named == *server);
-    let is_for_others = !is_of_environment
-        && profile::active().is_some_and(|profile| !profile.content.servers.iter().any(is_this_server));
+    let is_for_others = !is_of_environment && profile::active().is_some() && !server.is_in_profile();
     if is_for_others { None } else { token().ok().flatten() }
 }
 

@@ -1,6 +1,9 @@
 //! Errors of requests: no response, or a response that the caller cannot use.
 
-use crate::client::server::{AddressOrigin, ServerAddress};
+use crate::client::{
+    profile,
+    server::{AddressOrigin, ServerAddress},
+};
 use hyper::{Method, StatusCode};
 use konsul_api::error_reason::{ErrorReason, from_message};
 use std::{fmt, io, path::PathBuf, time::Duration};
@@ -143,8 +146,16 @@ fn format_connect_failures(attempts: &[(ServerAddress, String)]) -> String {
 }
 
 fn unreachable_remedy(attempts: &[(ServerAddress, String)]) -> String {
-    let correction = attempts.iter().find_map(|(server, _)| server.correction_hint());
-    correction.unwrap_or_else(|| "is konsuld running there? try `konsulctl --server URL …`".to_owned())
+    if let Some(correction) = attempts.iter().find_map(|(server, _)| server.correction_hint()) {
+        return correction;
+    }
+    // `--server` would not help the user of a profile, because it also replaces the CA and the token.
+    match profile::active() {
+        Some(profile) if attempts.iter().any(|(server, _)| server.is_in_profile()) => {
+            format!("if the servers have new addresses, update the line `servers` in {}", profile.path.display())
+        }
+        Some(_) | None => "is konsuld running there? try `konsulctl --server URL …`".to_owned(),
+    }
 }
 
 fn connection_hint_suffix(call: &RequestInfo, reason: &str) -> String {

@@ -76,6 +76,12 @@ impl ServerAddress {
         }
     }
 
+    /// Returns whether this process uses a profile that names this server.
+    pub(super) fn is_in_profile(&self) -> bool {
+        let is_this_server = |text: &String| text.parse::<Self>().is_ok_and(|named| named == *self);
+        profile::active().is_some_and(|profile| profile.content.servers.iter().any(is_this_server))
+    }
+
     /// Suggests a correction of this address, if no HTTP API answers there.
     pub(crate) fn correction_hint(&self) -> Option<String> {
         let Self::Tcp { host, port, .. } = self else { return None };

@@ -110,6 +110,9 @@ fn a_profile_alone_gives_access_and_its_token_goes_to_no_other_address() {
         let output = as_person(&line);
         assert!(String::from_utf8_lossy(&output.stderr).contains("Permission denied"), "{line}: {output:?}");
     }
+    node.kill9();
+    let error = String::from_utf8(as_person("kv get billing/currency").stderr).unwrap();
+    assert!(error.contains(&format!("update the line `servers` in {}", file.display())), "{error}");
 }
 
 #[test]
