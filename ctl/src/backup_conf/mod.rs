@@ -300,6 +300,11 @@ impl BackupConf {
     }
 }
 
+/// Returns the value that the services use unless a setting replaces it.
+pub(crate) fn service_default(name: &str) -> Option<&'static str> {
+    SERVICE_DEFAULTS.iter().find(|(known, _)| *known == name).map(|(_, value)| *value)
+}
+
 /// Returns the setting of the S3 library that a variable stands for.
 pub(crate) fn s3_config_key(name: &str) -> Option<AmazonS3ConfigKey> {
     if name.starts_with("AWS_") { name.to_ascii_lowercase().parse().ok() } else { None }

@@ -4,7 +4,7 @@ use super::SnapshotCommand;
 use crate::{
     backup_conf::{
         BackupConf, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OPTIONS, ENV_BACKUP_OWN_COPY,
-        ENV_BACKUP_TO, ENV_VERIFY_OPTIONS, FileAccess,
+        ENV_BACKUP_TO, ENV_VERIFY_OPTIONS, FileAccess, service_default,
     },
     notification,
     terminal::global_options::GlobalArgs,
@@ -46,7 +46,10 @@ impl UnitCommand {
         let mut parsed = self.parse_with(&words).map_err(|why| format!("{ENV_BACKUP_TO}: {why}"))?;
         for name in self.variables {
             words.extend(conf.options(name));
-            parsed = self.parse_with(&words).map_err(|why| format!("{name}: {why}"))?;
+            parsed = self.parse_with(&words).map_err(|why| match service_default(name) {
+                Some(example) => format!("{name}: {why}; write it like '{example}'"),
+                None => format!("{name}: {why}"),
+            })?;
         }
         Ok((parsed.global, parsed.command))
     }
@@ -118,6 +121,10 @@ mod tests {
                 "KONSUL_ARCHIVE_OPTIONS: it has a word that belongs to no option",
             ),
             ("KONSUL_ARCHIVE_KEEP=--keep-days many", "KONSUL_ARCHIVE_KEEP: invalid value 'many'"),
+            (
+                "KONSUL_ARCHIVE_KEEP=30d",
+                "KONSUL_ARCHIVE_KEEP: it has a word that belongs to no option; write it like '--keep-days 30",
+            ),
             ("KONSUL_NOTIFY_TO=ops@example.net", "KONSUL_NOTIFY_TO must begin with"),
         ] {
             let found = mistakes_in(file);
