@@ -214,7 +214,7 @@ impl DestinationRecords {
         } else if missing.on_local_disk && !self.is_on_local_disk {
             format!("{node} saved it on a local disk, probably below the mount point. Mount the share there, then")
         } else {
-            let check = if self.destination.path().is_some() { "the mount" } else { "AWS_ENDPOINT_URL" };
+            let check = if self.destination.path().is_some() { "the mount" } else { "the bucket's endpoint" };
             format!("check {check}. Only if that is right now, and that backup is lost,")
         };
         let problem = format!(
@@ -389,6 +389,7 @@ mod tests {
             ("/b", 1, 9..=9, 0, None),
             ("/b", 1, 1..=9, 7, None),
             ("/b", 1, 1..=8, 0, Some("check the mount")),
+            ("s3://b/k", 1, 1..=8, 0, Some("check the bucket's endpoint")),
             ("/b", 1, 1..=9, 9, Some("is damaged")),
             (DEFAULT_DESTINATION, 1, 1..=8, 0, None),
             (DEFAULT_DESTINATION, 5, 1..=8, 0, Some("check the mount")),
