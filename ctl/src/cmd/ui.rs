@@ -48,7 +48,9 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     }
     // Watch mode refuses nothing, so it counts as open.
     let is_open = matches!(mode, Some(Mode::Off | Mode::Watch));
-    context.output.print_result(&ways, || describe(&ways, is_open, sudo) + &sign_in)
+    let has_https = remote_https_port(&context.client.servers()[0]).is_some();
+    let text = if has_https { describe_https(&ways) } else { describe(&ways, is_open, sudo) };
+    context.output.print_result(&ways, || text + &sign_in)
 }
 
 /// Creates a management token that is named after the person. Returns `None` on an agent, whose administrators may not do that.
@@ -67,23 +69,43 @@ async fn create_token(context: &Context) -> anyhow::Result<Option<String>> {
     }
 }
 
+fn is_this_host(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Returns the port, if this command reaches another host over HTTPS. A browser can then use that port, too.
+fn remote_https_port(server: &ServerAddress) -> Option<u16> {
+    match server {
+        ServerAddress::Tcp { host, port, tls: true } if !is_this_host(host) => Some(*port),
+        ServerAddress::Tcp { .. } | ServerAddress::Unix(_) => None,
+    }
+}
+
 /// `this_host`: the name of the host that runs this command, for servers that are named by an address on loopback or a socket.
 fn access_methods(server: &ServerAddress, this_host: &str) -> UiAccessMethods {
     let (host, port) = match server {
         ServerAddress::Tcp { host, port, tls } => {
-            let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-            let host = if is_here { this_host } else { host.as_str() };
+            let host = if is_this_host(host) { this_host } else { host.as_str() };
             let plain_port = if *tls { DEFAULT_HTTP_PORT } else { *port };
             (host, plain_port)
         }
         ServerAddress::Unix(_) => (this_host, DEFAULT_HTTP_PORT),
     };
+    let https =
+        ServerAddress::Tcp { host: host.to_owned(), port: remote_https_port(server).unwrap_or(8501), tls: true };
     UiAccessMethods {
         ssh: format!("ssh -L {port}:127.0.0.1:{port} {host}"),
         local: format!("http://localhost:{port}/ui/"),
-        https: format!("https://{}:8501/ui/", if host.contains(':') { format!("[{host}]") } else { host.to_owned() }),
+        https: format!("{https}/ui/"),
         token: None,
     }
+}
+
+fn describe_https(ways: &UiAccessMethods) -> String {
+    format!(
+        "Open {}\n\nThe browser has to trust the CA that this prints on a server:\n\n   sudo konsulctl ca export",
+        ways.https
+    )
 }
 
 fn describe(ways: &UiAccessMethods, is_open: bool, sudo: &str) -> String {
@@ -120,6 +142,7 @@ mod tests {
                 "8500:127.0.0.1:8500 db2.example.net",
                 "https://db2.example.net:8501/ui/",
             ),
+            (tcp("db2", 443, true), "8500:127.0.0.1:8500 db2", "https://db2:443/ui/"),
             (tcp("fd00::1", 8500, false), "8500:127.0.0.1:8500 fd00::1", "https://[fd00::1]:8501/ui/"),
         ] {
             let ways = access_methods(&server, "db1");
