@@ -93,6 +93,27 @@ fn an_agent_stays_in_outage_mode_while_its_server_has_no_leader() {
 }
 
 #[test]
+fn a_post_that_succeeds_without_a_leader_does_not_make_an_agent_report_one() {
+    let cluster = agents(3, 1);
+    let agent = &cluster.spare[0];
+    let leader = &cluster.nodes[cluster.leader()];
+    let root = konsulctl::enable_acl(leader, "--anonymous none");
+    cluster.nodes.iter().filter(|node| node.name != leader.name).for_each(|node| node.kill9());
+    wait_until("the agent knows that no server has a leader", || {
+        let (code, reasons) = agent.ready()?;
+        ensure(code == 503, format!("{reasons:?}"))
+    });
+    // An agent that assumes a leader answers the third read from its cache.
+    for _ in 0..4 {
+        let reply = send_as(agent, &root, "POST /v1/internal/acl/authorize", "[]");
+        assert_eq!(reply.status, 200, "{reply}");
+        let reply = send_as(agent, &root, "GET /v1/health/service/consul?stale", "");
+        assert_eq!((reply.status, reply.header("X-Consul-KnownLeader")), (200, Some("false")), "{reply}");
+    }
+    assert_eq!(agent.ready().unwrap().0, 503);
+}
+
+#[test]
 fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];

@@ -215,7 +215,7 @@ impl Relay {
                 ask_for_gzip(request.headers_mut());
             }
             let (mut head, body) = self.send_with_failover(request).await?.into_parts();
-            self.record_contact(&head, is_read);
+            self.record_contact(&head);
             // A fallback request has no offer.
             if let Some(read) = offered.take()
                 && is_difference(&head.headers)
@@ -245,14 +245,13 @@ impl Relay {
 
     /// Records what a response shows about the server: that it has a leader, or only that it answers. A server error, `410 Gone` and a
     /// response from another datacenter show neither.
-    fn record_contact(&self, head: &Parts, is_read: bool) {
+    fn record_contact(&self, head: &Parts) {
         if head.headers.contains_key(name::FROM_OTHER_DATACENTER) {
             return;
         }
         // Responses to clients count, because this host's own next request may be seconds away, and until then clients would get cached
-        // responses. A read needs the header as proof, because a server may answer it without a leader and not say so.
-        let is_successful_write = !is_read && head.status.is_success();
-        if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || is_successful_write) {
+        // responses. Only the header is proof: a server without a leader also answers some `POST` requests, such as a check of permissions.
+        if has_leader(head) && head.headers.contains_key(name::KNOWN_LEADER) {
             self.upstream.record_leader_contact();
         } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
             self.upstream.record_leaderless_contact();
