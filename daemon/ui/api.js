@@ -72,7 +72,7 @@ export async function ask(path, options = {}) {
  * @param {RequestOptions} options
  * @returns {Promise<Answer<any>>}
  */
-export async function send(path, { method = 'GET', body, signal, token, isLinked }) {
+export async function send(path, { method = 'GET', body, signal, token, isLinked, previous }) {
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
   let response;
   let text;
@@ -93,11 +93,14 @@ export async function send(path, { method = 'GET', body, signal, token, isLinked
   }
   const { status, headers } = response;
   const outage = outageIn(headers, isLinked);
+  if (outage && previous) outage.since = Math.max(outage.since, previous.outage?.since ?? freshness.refreshedAt);
   if (!isLinked && (outage || headers.has('X-Consul-KnownLeader'))) setOutage('cluster', outage);
   else if (freshness.cluster?.cause === 'silent') setOutage('cluster', null);
   // A proxy reports a node that has gone, and the next one may belong to another cluster.
   if (status === 502 || status === 504) met = null;
   const index = Number(headers.get('X-Consul-Index') ?? 0);
+  // An agent caches only stale reads, so its cached response may be from an earlier outage.
+  if (outage && previous && index < previous.index && (response.ok || status === 404)) return { ...previous, outage };
   const answer = { index, headers, outage, filtered: headers.get('X-Consul-Results-Filtered-By-ACLs') === 'true' };
   if (status === 404 && method === 'GET' && index && path.startsWith('kv')) return { ...answer, data: null };
   if (response.ok) return { ...answer, data: parse(text) };
@@ -151,22 +154,24 @@ const withExactKey = (_, value) => (value?.key_base64 ? { ...value, key: nameOfB
  * @param {string} path
  * @param {AbortSignal} [signal]
  * @param {string} waiting parameters that wait for a change
+ * @param {Answer<any>} [previous] the response that the view shows
  * @returns {Promise<Answer<any>>}
  */
-export async function read(path, signal, waiting = '') {
+export async function read(path, signal, waiting = '', previous) {
+  const options = { signal, previous };
   const separator = path.includes('?') ? '&' : '?';
   const stale = `${path}${separator}stale`;
   if (linked.name) {
     // Only for a stale read does a server keep the last response, which it returns while the link is down.
     const parameters = [`dc=${encodeURIComponent(linked.name)}`, waiting].filter(Boolean).join('&');
-    return ask(`${stale}&${parameters}`, { signal, isLinked: true });
+    return ask(`${stale}&${parameters}`, { ...options, isLinked: true });
   }
   await firstContact;
-  if (freshness.cluster) return ask(stale, { signal });
+  if (freshness.cluster) return ask(stale, options);
   try {
-    return await ask(waiting ? `${path}${separator}${waiting}` : path, { signal });
+    return await ask(waiting ? `${path}${separator}${waiting}` : path, options);
   } catch (error) {
-    if (error instanceof Refusal && error.reason === 'no-leader') return ask(stale, { signal });
+    if (error instanceof Refusal && error.reason === 'no-leader') return ask(stale, options);
     throw error;
   }
 }

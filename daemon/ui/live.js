@@ -63,7 +63,7 @@ const untilVisible = (signal) =>
  * @param {(data: T) => Child} draw
  */
 export async function live(view, load, draw) {
-  /** @type {{ data: T } | null} */
+  /** @type {{ data: T, answers: Map<string, Answer<any>> } | null} The data, and the response for each path. */
   let shown = null;
   /** The index that the next blocking query waits on; 0: it does not wait. */
   let index = 0;
@@ -89,8 +89,10 @@ export async function live(view, load, draw) {
     /** @type {Outage | null} */
     let outage = null;
     let next = 0;
+    const answers = new Map();
     const get = async (/** @type {string} */ path, parameters = '') => {
-      const answer = await read(path, signal, parameters);
+      const answer = await read(path, signal, parameters, shown?.answers.get(path));
+      answers.set(path, answer);
       outage ??= answer.outage;
       return answer;
     };
@@ -101,7 +103,7 @@ export async function live(view, load, draw) {
     };
     const data = await load({ watch, get, signal });
     signal.throwIfAborted();
-    shown = { data };
+    shown = { data, answers };
     index = next;
     outage ??= clusterOutage();
     if (!outage) freshness.refreshedAt = Date.now();

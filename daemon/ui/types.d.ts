@@ -60,6 +60,8 @@ interface RequestOptions {
   token?: string;
   /** Whether the answer comes from a linked datacenter, and so says nothing about the leader of this one. */
   isLinked?: boolean;
+  /** The response to the same read that the view shows. During an outage, an older one does not replace it. */
+  previous?: Answer<any>;
 }
 
 interface AccessMode {

@@ -22,6 +22,18 @@ export async function freshness(cluster, browser) {
     await visit.page.unrouteAll({ behavior: 'wait' });
   }
   await visit.text('stays available on the other servers.');
+
+  // An agent returns the response that it has cached in an earlier outage.
+  await visit.page.goto(`${cluster.nodes[0].http}/ui/#/hosts/`);
+  await visit.heading(/ \d+ hosts (is|are) /);
+  const isHostList = ({ pathname }) => pathname.endsWith('/cluster/nodes');
+  const headers = { 'X-Consul-Index': '1', 'X-Consul-KnownLeader': 'false', 'X-Consul-LastContact': '3600000' };
+  await visit.page.route(isHostList, (route) => route.fulfill({ json: [], headers }));
+  // The second response shows that the page has drawn the first one.
+  const isCached = (response) => response.headers()['x-consul-index'] === '1' && isHostList(new URL(response.url()));
+  for (let count = 0; count < 2; count++) await visit.page.waitForResponse(isCached);
+  await visit.page.getByRole('row', { name: /^Unknown n3/ }).waitFor();
+  await visit.page.unrouteAll({ behavior: 'wait' });
   await visit.close();
   await context.close();
 }
