@@ -3,13 +3,18 @@
 import { button, h } from './dom.js';
 
 /** Short words count only on their own, so that `bypass` and `keyboard` do not. */
-const WORD = 'pass_?w|pass.?phrase|secret|token|credential|private|(api|access).?key|(?<![a-z])(pass|pwd?)(?![a-z])';
+const WORD =
+  'pass_?w|pass.?phrase|secret|token|credential|private|(api|access|master).?key|(?<![a-z])(pass|pwd?)(?![a-z])';
 const SECRET_NAME = new RegExp(`${WORD}|[._-]key$`, 'i');
 const SECRET_TEXT = new RegExp(
   [
     'PRIVATE KEY|SECRET-KEY',
     // A member of JSON, YAML, XML or an environment file.
     `(${WORD})[\\w.-]{0,40}["']? *[:=>]`,
+    // A constant of PHP.
+    `define\\( *["']\\w{0,40}(${WORD})`,
+    // Redis, an HTTP header, Stripe, a webhook of Slack, and a DSN of MySQL.
+    'requirepass|masterauth|\\bBearer \\S|\\b[rs]k_live_|hooks\\.slack\\.com/|@(tcp|unix)\\(',
     // A URL with a password. A preview may end before the @, but a port is no password.
     '://[^/\\s:@]*:([^/\\s]*@|(?!\\d*$)[^/\\s]+$)',
   ].join('|'),

@@ -8,6 +8,13 @@ const BY_LOOKS = {
   identity: '-----BEGIN OPENSSH PRIVATE KEY-----\nfirst-one',
   broker: `amqp://shop:first-one${'x'.repeat(80)}@mq/`,
   env: 'PORT=1\nDB_PWD=first-one',
+  masterkey: 'first-one',
+  php: "define('DB_PASSWORD', 'first-one');",
+  redis: 'requirepass first-one',
+  header: 'Bearer first-one',
+  stripe: 'sk_live_first-one',
+  hook: 'https://hooks.slack.com/services/T0/B0/first-one',
+  dsn: 'app:first-one@tcp(db:3306)/shop',
   bypass: 'http://mirror:8080',
 };
 
