@@ -62,6 +62,19 @@ doctor_warns() {
   listen_on 127.0.0.1
 }
 
+@test "the host keeps serving if another program has the UDP port of an added DNS address" {
+  on 1 cp --archive /etc/konsul/konsul.toml /root/konsul.toml
+  on 1 systemd-run --unit=other --service-type=forking perl -MIO::Socket::INET \
+    -e 'for (IO::Socket::INET->new(Proto => "udp", LocalAddr => shift) or die) { exit if fork; sleep 600 }' "$(address 1):53"
+  on 1 tee --append /etc/konsul/konsul.toml <<<"[dns]"$'\n'"listen = [\"127.0.0.1:8600\", \"$(address 1):53\"]"
+  on 1 systemctl restart konsul.service
+  wait_until "the host answers" 20 is_alive 1
+  on 1 systemctl is-active konsul-dns.socket
+  on 1 systemctl stop other.service
+  on 1 mv /root/konsul.toml /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul.service
+}
+
 # serves EXPECTED ADDRESS...: restarts the host with these addresses, and compares those at which it then answers.
 serves() {
   local ip answering=()

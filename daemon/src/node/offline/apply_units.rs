@@ -130,8 +130,13 @@ impl SocketUnit {
     }
 
     /// Returns whether the unit has to be started again, because an address is not open, or is a `[::]` with a former setting.
+    ///
+    /// A unit that cannot open all of its addresses opens none. It is then left running, and the daemon reports the missing address.
     fn needs_restart(&self) -> bool {
-        self.listens.iter().any(|listen| !is_taken(listen) || self.is_outdated_ipv6_wildcard(*listen))
+        let (taken, free): (Vec<Listen>, Vec<Listen>) = self.listens.iter().copied().partition(is_taken);
+        // systemd opens UDP and TCP of an address together. If only one of them is taken, another program has it.
+        let would_fail = taken.iter().any(|listen| free.iter().any(|other| other.address == listen.address));
+        !would_fail && (!free.is_empty() || taken.iter().any(|listen| self.is_outdated_ipv6_wildcard(*listen)))
     }
 
     /// Returns whether this is an open `[::]` that accepts IPv4 although it should not, or the reverse. A reload does not change that.
@@ -192,6 +197,19 @@ mod tests {
         assert!(unit.is_loaded && unit.is_active && !unit.needs_restart());
         let extended = format!("{unchanged}Listen={UNUSED_IPV4}:{} (Stream)\n", address.port());
         assert!(SocketUnit::parse("konsul-http", &extended, false).needs_restart());
+    }
+
+    #[test]
+    fn a_unit_is_not_restarted_for_an_address_of_which_another_program_has_one_protocol() {
+        let needs_restart = |address: SocketAddr| {
+            let properties = format!("Listen={address} (Datagram)\nListen={address} (Stream)\n");
+            SocketUnit::parse("konsul-dns", &properties, false).needs_restart()
+        };
+        let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!needs_restart(udp.local_addr().unwrap()));
+        assert!(!needs_restart(tcp.local_addr().unwrap()));
+        assert!(needs_restart((UNUSED_IPV4, tcp.local_addr().unwrap().port()).into()));
     }
 
     #[test]
