@@ -69,6 +69,18 @@ pub(super) fn take_passed_sockets() -> Result<PassedSockets, SocketsError> {
 impl BoundSockets {
     /// Opens the sockets of each kind. It uses those that were passed, and binds the configured addresses if there are none.
     pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<BoundSockets, NodeError> {
+        let passed_admin = passed.take_unix(ADMIN_FD_NAME)?;
+        let has_socket_units = !passed_admin.is_empty();
+        BoundSockets::open_each(config, passed, passed_admin).map_err(|error| {
+            if has_socket_units { attribute_to_socket_unit(error, &config.http.https.issuer_listen) } else { error }
+        })
+    }
+
+    fn open_each(
+        config: &Config,
+        mut passed: PassedSockets,
+        passed_admin: Vec<std::os::unix::net::UnixListener>,
+    ) -> Result<BoundSockets, NodeError> {
         let mut listen_addresses = Vec::new();
         let rpc = passed.take_tcp(RPC_FD_NAME)?;
         let (rpc, unused_rpc_socket) = match config.peer.listen {
@@ -89,11 +101,22 @@ impl BoundSockets {
         let issuer_https =
             adopt_or_bind(ISSUERS_FD_NAME, &config.http.https.issuer_listen, Vec::new(), &mut listen_addresses)?;
         let dns = dns_sockets(&config.dns, &mut passed, &mut listen_addresses)?;
-        let (admin, admin_socket_file) =
-            adopt_or_bind_admin(config, passed.take_unix(ADMIN_FD_NAME)?, &mut listen_addresses)?;
+        let (admin, admin_socket_file) = adopt_or_bind_admin(config, passed_admin, &mut listen_addresses)?;
         let http = Listeners { tcp, admin, ..Listeners::default() };
         Ok(BoundSockets { http, https, issuer_https, dns, rpc, unused_rpc_socket, listen_addresses, admin_socket_file })
     }
+}
+
+/// Returns the real cause if a node with socket units may not bind a port. It only tried because the unit passed no socket, and the kernel
+/// checks the permission before it checks whether the port is in use. The `issuer_addresses` have no unit.
+fn attribute_to_socket_unit(error: NodeError, issuer_addresses: &[SocketAddr]) -> NodeError {
+    if let NodeError::Listen { address, source } = &error
+        && source.kind() == io::ErrorKind::PermissionDenied
+        && !issuer_addresses.contains(address)
+    {
+        return NodeError::SocketUnitNotStarted { address: *address };
+    }
+    error
 }
 
 /// Returns whether the service manager holds the ports of the API, so that they stay open during a restart.
@@ -374,4 +397,19 @@ fn create_admin_socket(config: &Config) -> Result<AdminSockets, NodeError> {
         "this node has no admin socket, so it cannot be administered without a token; see http.admin_socket"
     );
     Ok((Vec::new(), None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_privileged_port_that_its_socket_unit_did_not_open_is_reported_as_in_use() {
+        let address: SocketAddr = "10.0.0.1:53".parse().unwrap();
+        let denied = || NodeError::Listen { address, source: io::ErrorKind::PermissionDenied.into() };
+        let error = attribute_to_socket_unit(denied(), &[]);
+        assert!(error.is_port_taken() && error.to_string().contains("in use"), "{error}");
+        let error = attribute_to_socket_unit(denied(), &[address]);
+        assert!(error.to_string().contains("CAP_NET_BIND_SERVICE"), "{error}");
+    }
 }

@@ -191,6 +191,11 @@ pub enum NodeError {
     #[error("listen on {address}; {}", listen::bind_error_advice(.source))]
     Listen { address: SocketAddr, source: io::Error },
     #[error(
+        "listen on {address}; its socket unit has not started, probably because one of its addresses is in use: free \
+         that port or configure another one; see `journalctl -u 'konsul-*.socket'`"
+    )]
+    SocketUnitNotStarted { address: SocketAddr },
+    #[error(
         "the cluster continued without this node: {why}. Its data is kept in {data_dir}; to join again, run `konsulctl \
          recover rejoin -` with a token of the cluster"
     )]
@@ -254,6 +259,7 @@ impl NodeError {
     /// Returns whether another program uses a port of this node. That program probably keeps it until it is restarted.
     pub fn is_port_taken(&self) -> bool {
         matches!(self, NodeError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse)
+            || matches!(self, NodeError::SocketUnitNotStarted { .. })
     }
 
     fn agent_identity(source: impl Error + Send + Sync + 'static) -> NodeError {
