@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "tests spawn and write as they like")]
 
+mod acl;
 mod audit;
 mod bench;
 mod buckets;

@@ -370,6 +370,8 @@ fn handle_other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Ht
             json(200, &serde_json::json!({"index": 7, "term": 2, "bytes": 99, "sha256": "ab12"}))
         }
         ("PUT", "/v1/cluster/transfer-leadership") => transfer(body, shared.address),
+        ("GET", "/v1/acl/mode") => json(200, &serde_json::json!({"mode": "off", "bootstrapped": false})),
+        ("PUT", "/v1/acl/mode") => text(400, "unknown field `local_lookup`"),
         ("GET", "/v1/cluster/ca") => json(200, &ca_status(state.is_rotating)),
         ("POST", "/v1/cluster/ca/rotate") => {
             state.is_rotating = true;

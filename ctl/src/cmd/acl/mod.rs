@@ -18,11 +18,16 @@ use crate::{
     output::{self, yes_no},
     terminal::prompt::YesArg,
 };
-use konsul_api::acl::{Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token};
+use konsul_api::{
+    acl::{Mode, ModeRequest, ModeResponse, PermissionCheck, PolicyOrRoleLink, Token},
+    upgrade::UpgradeStatus,
+};
 use serde_json::json;
 
 /// The rules of `--anonymous discovery`.
 const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n";
+/// The cluster version that `--anonymous local` needs.
+const LOCAL_LOOKUP_VERSION: u32 = 8;
 
 /// `konsulctl acl …`.
 #[derive(Debug, clap::Subcommand)]
@@ -159,7 +164,21 @@ async fn fetch_mode(context: &Context) -> anyhow::Result<ModeResponse> {
 }
 
 async fn set_mode(wanted: ModeRequest, client: &Client) -> anyhow::Result<ModeResponse> {
-    Ok(client.send_for_json(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?)
+    let result = client.send_for_json(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await;
+    // The version is read only after a failure, because that needs another permission and waits for every member.
+    if result.is_err()
+        && wanted.local_lookup == Some(true)
+        && let Ok(status) = client.get::<UpgradeStatus>("/v1/cluster/upgrade").await
+        && status.cluster_version < LOCAL_LOOKUP_VERSION
+    {
+        anyhow::bail!(
+            "the cluster is at version {}, and `--anonymous local` (the default) needs version {LOCAL_LOOKUP_VERSION}: \
+             upgrade every node, then run `konsulctl upgrade finalize`; or use `--anonymous discovery`, which allows \
+             lookups from any host",
+            status.cluster_version
+        );
+    }
+    Ok(result?)
 }
 
 async fn disable(context: &Context) -> anyhow::Result<Exit> {

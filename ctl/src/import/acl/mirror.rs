@@ -136,7 +136,8 @@ async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
     let current: ModeResponse = konsul.get("/v1/acl/mode").await?;
     if current.mode != Mode::On || current.key_list != key_list || current.local_lookup {
         // Clients without a token get what Consul's anonymous token allows, and no more.
-        let wanted = ModeRequest { mode: Mode::On, local_lookup: Some(false), key_list: Some(key_list) };
+        let local_lookup = current.local_lookup.then_some(false);
+        let wanted = ModeRequest { mode: Mode::On, local_lookup, key_list: Some(key_list) };
         konsul.send_for_json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }
     Ok(())
