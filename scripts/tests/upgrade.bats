@@ -23,7 +23,7 @@ line=${*: -1} host=${*: -2:1}
 host=${host#*@}
 case $line in
   *dpkg-query*) cat "$HOSTS/$host.version" ;;
-  *"--json nodes"*) echo '[{"name": "web1", "address": "", "status": "passing", "services": 0, "kind": "agent", "version": "1"}]' ;;
+  *"--json nodes"*) echo '[{"name": "web1", "address": "", "status": "passing", "services": 0, "kind": "agent", "version": "1.1.0"}]' ;;
   *"upgrade status"*) echo '{"cluster_version": 5, "newest": 5, "brings": [], "blocked": [], "members": []}' ;;
   *"cluster peers"*) cat "$HOSTS/peers.json" ;;
   *"cluster status"*) cat "$HOSTS/status.json" ;;
@@ -57,7 +57,7 @@ upgrade() {
   upgrade --dry-run
   [ "$status" -eq 0 ]
   [ "${lines[-3]}" = "would upgrade n1 (n1.invalid) and watch it for 0 s" ]
-  [ "${lines[-1]}" = "version 1 on 1 agent: web1" ]
+  [ "${lines[-1]}" = "version 1.1.0 on 1 agent: web1" ]
   [ ! -e installed ]
   upgrade
   [ "$status" -eq 0 ]

@@ -4,12 +4,15 @@ use crate::output::count_with_noun;
 use konsul_api::{
     catalog::{NodeKind, NodeOverview},
     number::to_u64,
+    upgrade::is_supported_release,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The most names for one version.
 const NAMES_PER_VERSION_MAX: usize = 10;
+/// Stands for the version of an agent that has reported none.
+const UNKNOWN_VERSION: &str = "unknown";
 
 /// The agents of a cluster.
 #[derive(Debug, Serialize)]
@@ -27,7 +30,7 @@ impl AgentVersions {
     pub(super) fn from_hosts(hosts: Vec<NodeOverview>) -> Self {
         let mut by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for host in hosts.into_iter().filter(|host| host.kind == NodeKind::Agent) {
-            by_version.entry(host.version.unwrap_or_else(|| "unknown".to_owned())).or_default().push(host.name);
+            by_version.entry(host.version.unwrap_or_else(|| UNKNOWN_VERSION.to_owned())).or_default().push(host.name);
         }
         Self::Known(by_version)
     }
@@ -49,7 +52,9 @@ fn describe_version(version: &str, names: &[String]) -> String {
     let count = count_with_noun(to_u64(names.len()), "agent");
     let shown = names[..names.len().min(NAMES_PER_VERSION_MAX)].join(", ");
     let more = if names.len() > NAMES_PER_VERSION_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
-    konsul_api::text::escape_single_line(format!("version {version} on {count}: {shown}{more}").as_bytes())
+    let is_too_old = version != UNKNOWN_VERSION && !is_supported_release(version);
+    let verdict = if is_too_old { " (too old: this release needs 1.1.0 or later)" } else { "" };
+    konsul_api::text::escape_single_line(format!("version {version} on {count}: {shown}{more}{verdict}").as_bytes())
 }
 
 #[cfg(test)]
@@ -66,11 +71,17 @@ mod tests {
     fn the_version_summary_groups_agents_by_version_and_omits_other_hosts() {
         let others = vec![host("n1", "server", None), host("db", "external", None)];
         assert_eq!(AgentVersions::from_hosts(others.clone()).describe(), None);
-        let mut hosts = [others, vec![host("old", "agent", Some("0.3.0")), host("new", "agent", None)]].concat();
+        let mut hosts = [others, vec![host("old", "agent", Some("1.1.0")), host("new", "agent", None)]].concat();
         let text = AgentVersions::from_hosts(hosts.clone()).describe();
-        assert_eq!(text.as_deref(), Some("version 0.3.0 on 1 agent: old\nversion unknown on 1 agent: new"));
-        hosts.extend((0..NAMES_PER_VERSION_MAX).map(|n| host(&format!("a{n}"), "agent", Some("0.3.0"))));
+        assert_eq!(text.as_deref(), Some("version 1.1.0 on 1 agent: old\nversion unknown on 1 agent: new"));
+        hosts.extend((0..NAMES_PER_VERSION_MAX).map(|n| host(&format!("a{n}"), "agent", Some("1.1.0"))));
         let text = AgentVersions::from_hosts(hosts).describe().expect("agents");
-        assert!(text.starts_with("version 0.3.0 on 11 agents: old, a0,") && text.contains("a8, and others"), "{text}");
+        assert!(text.starts_with("version 1.1.0 on 11 agents: old, a0,") && text.contains("a8, and others"), "{text}");
+    }
+
+    #[test]
+    fn an_agent_before_1_1_0_is_called_too_old() {
+        let text = AgentVersions::from_hosts(vec![host("n4", "agent", Some("1.0.0"))]).describe().expect("agents");
+        assert_eq!(text, "version 1.0.0 on 1 agent: n4 (too old: this release needs 1.1.0 or later)");
     }
 }
