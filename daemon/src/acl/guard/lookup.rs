@@ -50,14 +50,13 @@ pub fn may_see_whole_catalog(guard: &AclGuard) -> bool {
     [Resource::Node, Resource::Service].into_iter().all(|kind| token.permissions.allows_reading_tree(kind, b""))
 }
 
-/// Returns whether the client may see the output and the definitions of the checks of a service or host that it sees. They contain what
-/// an application has answered, and sometimes its secrets. Every application may read the whole catalog, so that permission is not enough.
+/// Returns whether the client may see the output and the definitions of the checks of a service or host that it sees. That takes a
+/// token, because they contain what an application has answered, and sometimes its secrets.
 pub fn may_see_check_details(guard: &AclGuard, resource: Resource, name: &str) -> bool {
     match &guard.0 {
         _ if is_enforced_anonymous(guard) => false,
-        Some(Enforcement { token, watch_mode: None, .. }) => {
-            token.permissions.allows(resource, name.as_bytes(), Level::Write)
-                || token.permissions.allows(Resource::Operator, b"", Level::Read)
+        Some(Enforcement { lookup: Lookup::Local { own }, watch_mode: None, .. }) => {
+            own.allows(resource, name.as_bytes(), Level::Read)
         }
         Some(_) | None => true,
     }

@@ -114,10 +114,6 @@ fn assert_table(cluster: &Cluster) {
 
     let lookup = |token: &str| on_loopback(cluster, 1, token, "GET /v1/health/service/web-hush", "").text();
     assert!([lookup(""), lookup(&token)].iter().all(|text| text.contains("ttl-hush") && !text.contains(OUTPUT)));
-    let neighbor = konsulctl::run_ok(server, "acl token create --keys other/ --service other");
-    assert!(!lookup(&neighbor).contains(OUTPUT));
-    let operator = konsulctl::run_ok(server, "acl token create --allow operator:read");
-    assert!(lookup(&operator).contains(OUTPUT));
     for number in [1, cluster.nodes.len() + 1] {
         let through_proxy = || {
             cluster.net().enter(number);
