@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const NAMES: [&str; 10] =
-    ["top", "a/README.md", "a/note", "a/web/x", "a/web/y", "a/web/y~", "a/web/secret", "a/web/db/z", "a/shop/x", "b/x"];
-const MANIFEST: &str = "prefixes = ['a/web/']\nignore = ['*/secret']\n";
+    ["top", "a/README.md", "a/note", "a/web/x", "a/web/y", "a/web/y~", "a/web/local", "a/web/db/z", "a/shop/x", "b/x"];
+const MANIFEST: &str = "prefixes = ['a/web/']\nignore = ['*/local']\n";
 
 type Keys = BTreeMap<&'static str, Vec<u8>>;
 
@@ -104,7 +104,7 @@ fn check(node: &Node, case: &Case) {
         let old = untouched.remove(key);
         let new = after.remove(key);
         let is_protected = key.ends_with(['~', 'd']) && case.files.contains_key(key);
-        let is_ignored = case.has_manifest && key.ends_with("secret");
+        let is_ignored = case.has_manifest && key.ends_with("local");
         assert!(!is_protected && !is_ignored, "{plan}");
         assert_eq!(old.is_none(), step["change"] == "create", "{plan}");
         assert_ne!(old.as_ref().map(|old| &old.value), new.as_ref().map(|new| &new.value), "{plan}");
