@@ -120,7 +120,10 @@ async fn remove_included_permissions(token: &mut Token, context: &Context) -> an
     let own = &policies[..token.policies.len()];
     for policy in own.iter().filter(|policy| is_included(policy, &policies)) {
         token.policies.retain(|link| link.name != policy.name);
-        context.output.note(&format!("Note: a stronger permission of the token includes {}", policy.description));
+        context.output.note(&format!(
+            "Note: removed {}, because a stronger permission of the token includes it",
+            policy.description
+        ));
     }
     Ok(())
 }
