@@ -5,12 +5,11 @@
 
 use super::restore::RestoreError;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use konsul_api::number::to_u64;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl, Encode, Identities,
-    NotApplied, Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer, is_host_accessor,
+    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Author, Command, EnableAcl, Encode,
+    Identities, NotApplied, Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer, is_host_accessor,
 };
 use std::collections::BTreeSet;
 
@@ -39,7 +38,13 @@ pub enum AclRestorePlan {
 impl AclRestorePlan {
     /// Decides what a restore does with the access control of an archive. It is restored only from the archive of another cluster
     /// (`is_of_other`), only into a cluster that is not in use, and only once, so that a second restore undoes no later change.
-    pub fn decide(archive: &View, here: &View, is_of_other: bool, now_ms: u64) -> Result<AclRestorePlan, StateError> {
+    pub fn decide(
+        archive: &View,
+        archive_ms: u64,
+        here: &View,
+        is_of_other: bool,
+        now_ms: u64,
+    ) -> Result<AclRestorePlan, StateError> {
         if !is_of_other || !has_access_control(archive)? {
             return Ok(AclRestorePlan::NothingToRestore);
         }
@@ -66,7 +71,7 @@ impl AclRestorePlan {
             Ok(AclRestorePlan::AlreadyRestored { tokens })
         } else if was_restored {
             Ok(AclRestorePlan::SkipArchivedTokens { tokens: missing })
-        } else if is_in_use(here)? {
+        } else if is_in_use(here, archive_ms)? {
             Ok(AclRestorePlan::KeepOwn { tokens: missing })
         } else {
             // This includes the tokens that an interrupted restore has written.
@@ -92,7 +97,7 @@ impl AclRestorePlan {
             left.push(closed.to_owned());
         }
         if matches!(self, AclRestorePlan::KeepOwn { .. }) {
-            let kept = "the archive's access control, because this cluster already holds keys (if it is a new one that \
+            let kept = "the archive's access control, because this cluster already held keys at the archive's time (if it \
                         replaces the archive's, run `konsulctl kv delete --all` and restore again)";
             left.push(kept.to_owned());
         }
@@ -151,10 +156,21 @@ fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
 }
 
-/// Whether a cluster has keys of users, and access control of its own for them. Tokens and policies alone do not show that, because
-/// provisioning also creates them in a cluster that replaces a lost one.
-fn is_in_use(view: &View) -> Result<bool, StateError> {
-    Ok(has_access_control(view)? && view.key_count()? > to_u64(view.kv_count(OWN_KEYS_PREFIX, usize::MAX)?))
+/// Whether a cluster has access control, and has served keys of users beside the archive's cluster. Newer keys, tokens and policies do not
+/// show that, because automation also creates them in a cluster that replaces a lost one. A restore hides the age of its keys.
+fn is_in_use(view: &View, archive_ms: u64) -> Result<bool, StateError> {
+    if !has_access_control(view)? {
+        return Ok(false);
+    }
+    for entry in view.kv_entries_after(b"", None)? {
+        let key = entry?.key;
+        let Some(write) = view.kv_write_info(key)? else { continue };
+        let is_old = matches!(write.author, Author::Restore) || write.time_ms.is_none_or(|ms| ms < archive_ms);
+        if is_old && !key.starts_with(OWN_KEYS_PREFIX) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn restored_key(archive: &View) -> Result<Vec<u8>, StateError> {

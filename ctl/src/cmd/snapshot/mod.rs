@@ -71,7 +71,7 @@ pub(crate) enum SnapshotCommand {
         after_help = "The archive is verified by a test restore, and the current state is saved, unless it has no keys. \
                       Then every key is replaced at once, and the states of all servers are compared. Services, checks, prepared \
                       queries, policies, roles, tokens, members, certificates, join tokens and the audit are kept. A new \
-                      cluster without keys also gets the registrations and the access control of the archive; \
+                      cluster also gets the registrations and the access control of the archive; \
                       in this case run the command with sudo on a node.\n\n\
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \

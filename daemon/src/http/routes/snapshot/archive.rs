@@ -231,6 +231,7 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
 struct TrialRestore {
     archive_info: ArchiveInfo,
     cluster_id: [u8; 16],
+    created_ms: u64,
     restored: RestoredState,
     /// The number of its keys that are not restored.
     skipped_key_count: u64,
@@ -248,6 +249,7 @@ impl TrialRestore {
         Ok(TrialRestore {
             archive_info: archive.info(),
             cluster_id: archive.header.cluster_id,
+            created_ms: archive.header.created_ms,
             restored,
             skipped_key_count,
             demand,
@@ -555,7 +557,7 @@ async fn plan_restore(
     let archived = restored.store().view()?;
     let now_ms = context.host.clock.wall().as_millis();
     let is_of_other_cluster = *cluster_id != own_cluster_id;
-    let acl_plan = AclRestorePlan::decide(&archived, &current, is_of_other_cluster, now_ms)?;
+    let acl_plan = AclRestorePlan::decide(&archived, trial.created_ms, &current, is_of_other_cluster, now_ms)?;
     let mut acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
