@@ -172,17 +172,31 @@ pub(super) fn missing_registrations<'h>(
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
     let is_host_present = current.node()?.is_some();
     let current_check_ids = lowercase_ids(current.checks()?.iter().map(|row| row.value.id));
-    let mut services = missing_services(archived.services()?, &current.services()?);
-    services.retain(|service| scope.has_service(service));
-    let restored_service_ids = lowercase_ids(services.iter().map(|service| service.id));
-    let archived_checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
+    let current_services = current.services()?;
+    let current_service_ids = lowercase_ids(current_services.iter().map(|row| row.value.id));
+    let mut archived_checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = archived_checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
+    let mut services = missing_services(archived.services()?, &current_services);
+    services.retain(|service| scope.has_service(service));
+    if is_host_present {
+        // The host has registered what its files define now.
+        services.retain(|service| service.origin != RegistrationOrigin::ConfigFile);
+        archived_checks.retain(|check| check.origin != RegistrationOrigin::ConfigFile);
+    }
+    if was_member && matches!(scope, Scope::CatalogRows) && have_different_addresses(archived, current)? {
+        // DNS would return the address of the new machine for these.
+        services.retain(|service| !service.address.is_empty());
+    }
+    let restored_service_ids = lowercase_ids(services.iter().map(|service| service.id));
     let mut checks = Vec::new();
     for mut check in archived_checks {
         let is_missing = !current_check_ids.contains(&check.id.to_ascii_lowercase());
         let is_of_restored_service = restored_service_ids.contains(&check.service_id.to_ascii_lowercase());
         let is_wanted = match scope {
-            Scope::Everything => is_missing,
+            Scope::Everything => {
+                let is_of_current_service = current_service_ids.contains(&check.service_id.to_ascii_lowercase());
+                is_missing && (is_of_restored_service || is_of_current_service || check.service_id.is_empty())
+            }
             Scope::CatalogRows => {
                 let is_of_host = check.service_id.is_empty() && !is_agent_managed(check.origin);
                 is_missing && (is_of_restored_service || is_of_host)

@@ -188,14 +188,16 @@ fn is_replaced(server: &ServerReport, servers: &[ServerReport]) -> bool {
     servers.iter().any(|other| other.id > server.id && other.name.eq_ignore_ascii_case(&server.name))
 }
 
-/// Returns the removals of the services and host checks that clients have registered with this host. A host removes those of files itself.
+/// Returns the removals of the services and host checks that clients have registered with this host, or with its address. A
+/// host removes those of files itself.
 fn removals_of_api_registrations<'r>(
     node: &'r str,
     rows: &'r HostRows,
 ) -> Result<Vec<Deregistration<'r>>, DecodeError> {
     let mut removals = Vec::new();
     for service in rows.services()?.into_iter().map(|row| row.value) {
-        if service.origin == RegistrationOrigin::Agent {
+        let has_host_address = service.origin == RegistrationOrigin::Catalog && service.address.is_empty();
+        if service.origin == RegistrationOrigin::Agent || has_host_address {
             removals.push(Deregistration { node, service_id: service.id, check_id: "" });
         }
     }

@@ -4,7 +4,7 @@ use crate::support::agents::{agents, register, token_of, wait_ready, wait_status
 use crate::support::archives::{self, archive, assert_registered, restore};
 use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, konsulctl, send_as, wait_until};
+use crate::support::{Cluster, Node, Options, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
 use std::net::TcpListener;
 
@@ -144,8 +144,13 @@ fn an_agent_that_joins_a_restored_cluster_registers_what_it_was_running() {
 
 #[test]
 fn a_new_server_inherits_the_services_of_its_namesake_only_at_the_same_address() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     let [first, same, moved] = cluster.nodes.as_slice() else { panic!("three servers") };
+    let services_dir = cluster.dir.join("services.d");
+    std::fs::create_dir(&services_dir).unwrap();
+    std::fs::write(services_dir.join("a.json"), r#"{"service":{"name":"worker","id":"file"}}"#).unwrap();
+    first.replace_in_config("[node]\n", &format!("[agent]\nservices_dir = {services_dir:?}\n[node]\n"));
+    cluster.init_and_join();
     let wait_instances = |expected: &[&str]| {
         wait_until(&format!("the instances are {expected:?}"), || {
             let found = instances(first, "worker");
@@ -154,6 +159,10 @@ fn a_new_server_inherits_the_services_of_its_namesake_only_at_the_same_address()
     };
     register(same, &worker("same"));
     register(moved, &worker("moved"));
+    let by_catalog =
+        json!({ "Node": moved.name, "SkipNodeUpdate": true, "Service": { "ID": "by-catalog", "Service": "worker" } });
+    send_ok(first, "PUT /v1/catalog/register", &by_catalog.to_string());
+    wait_instances(&["by-catalog", "file", "moved", "same"]);
     let (_, backup) = archive(first, "");
     moved.replace_in_config(&format!("{}:8300", moved.http.ip()), &format!("{}:8300", cluster.other_address(3)));
 
@@ -170,10 +179,11 @@ fn a_new_server_inherits_the_services_of_its_namesake_only_at_the_same_address()
         register(server, &worker("new"));
         cluster.wait_healthy();
     }
-    wait_instances(&["new", "new", "same"]);
+    wait_instances(&["file", "new", "new", "same"]);
 
     cluster.nodes.iter().for_each(Node::kill9);
     cluster.nodes.iter().for_each(Node::wipe);
+    std::fs::remove_file(services_dir.join("a.json")).unwrap();
     cluster.init_and_join();
     restore(first, "?allow-cluster-change", &backup);
     cluster.wait_healthy();
