@@ -257,6 +257,23 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   reset_pairs
 }
 
+@test "a change during an outage reaches one host at a time, and its correction needs no person" {
+  local n
+  find_pair
+  for n in 2 3; do on $n touch /etc/broken; done
+  on $ACTIVE systemctl restart --no-block worker
+  wait_until "both hosts have failed" 30 eval 'has_failed_start 2 worker && has_failed_start 3 worker'
+  on 1 konsulctl kv put worker/mode broken
+  # Longer than a start, and than a standby waits for a test.
+  sleep 15
+  has_setting 2 rotated || has_setting 3 rotated
+  wait_until "a host tests the change" 15 on 1 konsulctl kv get konsul/restarts/worker
+  on 1 konsulctl kv put worker/mode corrected
+  for n in 2 3; do on $n rm /etc/broken; done
+  wait_until "both hosts have the correction" 150 eval 'has_setting 2 corrected && has_setting 3 corrected && has_no_rollout'
+  reset_pairs
+}
+
 @test "a standby whose token is refused or whose unit is masked has failed, and a new token restarts nothing" {
   local before old
   find_pair

@@ -4,7 +4,7 @@ use super::{
     directory::{FileAccess, KeyDirectory, Layout},
     file_names::{Files, PrefixFiles, files_of},
     handler::{Handler, Outcome},
-    pair_rollout::{Turn, Verdict},
+    pair_rollout::{Rejection, RejectionEnd, Turn, Verdict},
     rollout_lock::{HeldLock, RolloutLock},
 };
 use crate::{
@@ -85,12 +85,18 @@ fn version_of(body: &OptionalBody) -> u64 {
     settings.fold(0, |sum, entry| sum.wrapping_add(entry.modify_index))
 }
 
-/// How the rejection of a change has ended.
-enum RejectionEnd {
-    /// The keys have changed, or an operator has deleted the lock.
+/// What has become of the lock that a host has kept after a failed test.
+enum KeptLock {
     Released,
     /// The previous files fail too. This host still holds the lock, and tests the change again.
     Retest(HeldLock),
+}
+
+enum TestEnd {
+    Passed,
+    NotPassed(Verdict),
+    /// The lock stays for the next update, because the standbys take a free one for a passed test.
+    Unfinished(Outcome),
 }
 
 /// Gives each state of a prefix to a directory and to the command.
@@ -108,6 +114,8 @@ pub(super) struct FileUpdater<'c> {
     previous_files: Option<Files>,
     /// Whether the last test has ended without a result for the other hosts, so that the next one is a repetition.
     is_retry: bool,
+    /// The turn in which the last test has failed.
+    failed_turn: Option<Turn>,
 }
 
 impl<'c> FileUpdater<'c> {
@@ -136,6 +144,7 @@ impl<'c> FileUpdater<'c> {
             accepted_body: None,
             previous_files: None,
             is_retry: false,
+            failed_turn: None,
         };
         if let Some(service) = &args.one_at_a_time {
             let lock = RolloutLock::new(service, context).await?;
@@ -223,8 +232,8 @@ impl<'c> FileUpdater<'c> {
             return Ok(Outcome::Stopped);
         };
         match ended? {
-            Some(RejectionEnd::Released) => return Ok(Outcome::Superseded),
-            Some(RejectionEnd::Retest(held)) => return Box::pin(self.test(body, lock, held, feed, handler)).await,
+            Some(KeptLock::Released) => return Ok(Outcome::Superseded),
+            Some(KeptLock::Retest(held)) => return Box::pin(self.test(body, lock, held, feed, handler)).await,
             None => {}
         }
         match self.files(&body) {
@@ -329,8 +338,8 @@ impl<'c> FileUpdater<'c> {
         Ok(outcome)
     }
 
-    /// Tests a state on the active instance of a pair. If that fails, it restores the previous files. If the instance had worked with
-    /// those, it also keeps the lock until the keys change, so that no other host gets the state.
+    /// Tests a state on this host of a pair. Unless it passes, the directory gets its previous files back. After a failure, the host keeps
+    /// the lock, so that no other host gets the state.
     async fn test(
         &mut self,
         body: OptionalBody,
@@ -342,37 +351,32 @@ impl<'c> FileUpdater<'c> {
         if self.previous_files.is_none() {
             self.previous_files = self.directory.read_files();
         }
-        let result = match self.write_and_run(body.clone(), feed.index(), handler).await? {
-            Outcome::Handled => {
-                let wait = async {
-                    tokio::select! {
-                        result = lock.wait_until_working(held) => result.map(Some),
-                        changed = Box::pin(self.changed(feed)) => changed.map(|()| None),
-                    }
-                };
-                let Some(waited) = handler.unless_stopped(wait).await else { return Ok(Outcome::Stopped) };
-                let Some(result) = waited? else {
-                    self.is_command_due = true;
-                    return Ok(Outcome::Superseded);
-                };
-                result
-            }
-            Outcome::Failed(_) => Err(Verdict::Failed),
-            // The files are as they were. The lock stays, because the standbys take a free one for a passed test.
-            outcome @ (Outcome::Refused(_) | Outcome::Stopped | Outcome::Superseded) => {
-                self.is_command_due = true;
-                return Ok(outcome);
-            }
-        };
-        let Err(verdict) = result else {
+        let end = Box::pin(self.run_test(body.clone(), lock, held, feed, handler)).await;
+        if matches!(end, Ok(TestEnd::Passed)) {
             self.previous_files = None;
-            self.accepted_body = Some(body);
-            return lock.release(held).await.map(|()| Outcome::Handled);
-        };
-        if let Some(outcome @ (Outcome::Refused(_) | Outcome::Stopped)) = self.restore(feed.index(), handler).await? {
-            return Ok(outcome);
         }
-        if verdict == Verdict::Failed && held.working_before > 0 {
+        // Also before the watch ends, because the next process would take untested files for the previous ones.
+        let restored = self.restore_files();
+        self.is_command_due = restored.is_err() || matches!(end, Ok(TestEnd::Unfinished(_)));
+        let verdict = match end? {
+            TestEnd::Passed => {
+                self.accepted_body = Some(body);
+                return lock.release(held).await.map(|()| Outcome::Handled);
+            }
+            TestEnd::NotPassed(verdict) => verdict,
+            TestEnd::Unfinished(outcome) => return Ok(outcome),
+        };
+        if let Err(why) = restored {
+            return Ok(Outcome::Refused(why));
+        }
+        // The command may derive other files.
+        if let Some(accepted) = self.accepted_body.clone()
+            && matches!(handler.run(accepted, feed.index()).await?, Outcome::Stopped)
+        {
+            return Ok(Outcome::Stopped);
+        }
+        if verdict == Verdict::Failed {
+            self.failed_turn = held.turn;
             lock.reject(held, version_of(&body)).await?;
         } else {
             self.is_retry = true;
@@ -381,41 +385,85 @@ impl<'c> FileUpdater<'c> {
         Ok(Outcome::Superseded)
     }
 
-    /// If a test has failed on this host, waits until the keys have changed or the previous files fail too. Returns `None` if none has.
+    /// Applies a state, and waits for the result of its test or for the next change.
+    async fn run_test(
+        &mut self,
+        body: OptionalBody,
+        lock: &RolloutLock<'_>,
+        held: HeldLock,
+        feed: &mut ChangeFeed<'_>,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<TestEnd> {
+        match self.write_and_run(body, feed.index(), handler).await? {
+            Outcome::Handled => {}
+            Outcome::Failed(_) => return Ok(TestEnd::NotPassed(Verdict::Failed)),
+            outcome @ (Outcome::Refused(_) | Outcome::Stopped | Outcome::Superseded) => {
+                return Ok(TestEnd::Unfinished(outcome));
+            }
+        }
+        let wait = async {
+            tokio::select! {
+                result = lock.wait_until_working(held) => result.map(Some),
+                changed = Box::pin(self.changed(feed)) => changed.map(|()| None),
+            }
+        };
+        let Some(waited) = handler.unless_stopped(wait).await else { return Ok(TestEnd::Unfinished(Outcome::Stopped)) };
+        Ok(match waited? {
+            Some(Ok(())) => TestEnd::Passed,
+            Some(Err(verdict)) => TestEnd::NotPassed(verdict),
+            None if held.turn == Some(Turn::Test) => TestEnd::Unfinished(Outcome::Superseded),
+            // The next change may be another host's turn.
+            None => TestEnd::NotPassed(Verdict::Interrupted),
+        })
+    }
+
+    /// Writes the files from before the test, if there are any.
+    fn restore_files(&mut self) -> anyhow::Result<()> {
+        if let Some(files) = self.previous_files.clone()
+            && !self.directory.has(&files)
+        {
+            self.directory.write(files)?;
+        }
+        self.previous_files = None;
+        Ok(())
+    }
+
+    /// If a test has failed on this host, waits until the keys have changed or the rejection ends. Returns `None` if none has.
     async fn keep_rejection(
         &mut self,
         body: &OptionalBody,
         lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
-    ) -> anyhow::Result<Option<RejectionEnd>> {
+    ) -> anyhow::Result<Option<KeptLock>> {
         let Some((held, version)) = lock.rejection().await? else { return Ok(None) };
         // The directory has the previous files again.
         self.is_command_due = false;
         if version == version_of(body) {
-            tokio::select! {
-                needs_retest = Box::pin(lock.keep_after_failed_test()) => {
-                    if needs_retest? {
-                        return Ok(Some(RejectionEnd::Retest(held)));
-                    }
-                }
-                changed = Box::pin(self.changed_from(body, feed)) => changed?,
+            let rejection = self.rejection_of(body, held);
+            let end = tokio::select! {
+                end = Box::pin(lock.keep_after_failed_test(rejection)) => end.map(Some),
+                changed = Box::pin(self.changed_from(body, feed)) => changed.map(|()| None),
+            };
+            match end? {
+                Some(RejectionEnd::Retest) => return Ok(Some(KeptLock::Retest(held))),
+                Some(RejectionEnd::Release) => return lock.hand_over(held).await.map(|()| Some(KeptLock::Released)),
+                None => {}
             }
         }
-        lock.release(held).await.map(|()| Some(RejectionEnd::Released))
+        lock.release(held).await.map(|()| Some(KeptLock::Released))
     }
 
-    /// Writes the files from before the test, and runs the command for them, which may derive other files. Returns its outcome, if it ran.
-    async fn restore(&mut self, index: u64, handler: &mut Handler<'_>) -> anyhow::Result<Option<Outcome>> {
-        if let Some(files) = self.previous_files.clone()
-            && let Err(why) = self.directory.write(files)
-        {
-            self.is_command_due = true;
-            return Ok(Some(Outcome::Refused(why)));
+    /// Returns what the failed test of this state has shown.
+    fn rejection_of(&mut self, body: &OptionalBody, held: HeldLock) -> Rejection {
+        // That is so if the change was undone during its test, or if a crash has lost the previous files.
+        let is_same_as_previous = self.files(body).is_ok_and(|files| self.has_settings(&files));
+        if held.working_before == 0 || is_same_as_previous {
+            Rejection::Inconclusive
+        } else if self.failed_turn == Some(Turn::TestNextStart) {
+            Rejection::Repeated
+        } else {
+            Rejection::Proven
         }
-        self.previous_files = None;
-        self.is_command_due = false;
-        let Some(body) = self.accepted_body.clone() else { return Ok(None) };
-        handler.run(body, index).await.map(Some)
     }
 
     /// Waits until the keys differ from this state, apart from locks.

@@ -1,24 +1,34 @@
-//! Decides what a host of a standby pair does with a change. Only the host that runs the service can test it, and the others copy what
-//! has passed there, so that one host always has files that work.
+//! Decides what a host of a standby pair does with a change. A host either copies a change that has passed on the active instance, or tests
+//! it under the rollout lock, so that the other hosts always keep files that have worked. The host that runs the service makes the test.
+//! While no host can start the service, one of them tests the change with its next start.
 //!
-//! A test may fail only because it came too early, as with a password that the database gets a moment later. So while the previous files
-//! fail too, the host of the failed test alternates between both versions. It keeps the rollout lock, and the others keep their files.
+//! After a failed test, the host restores its previous files, and keeps the lock until those have shown whether they work. The change may
+//! only have come too early, as with a password that the database gets a moment later. So while nothing works, both versions get their
+//! turn on every host.
 
-use konsul_api::{availability::InstanceState, catalog::Instance, unit_report::UnitReport};
+use konsul_api::{
+    availability::{InstanceState, PROOF_TIME},
+    catalog::Instance,
+    unit_report::UnitReport,
+};
 use std::time::Duration;
 
 /// How long a standby leaves the free rollout lock to the active instance, whose watch asks for it every second.
 const PRECEDENCE_TIME: Duration = Duration::from_secs(10);
 /// How long an instance may need after a restart. Afterwards the watch reports it, because one that deregisters itself has no failing check.
 pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(30);
+/// How long a version waits for a start on this host, because one that fails at once never shows in the catalog. That covers the longest
+/// pauses of a holder unit with two other hosts.
+const NEXT_START_TIME: Duration = Duration::from_secs(150);
+/// How long the instance on another host fails, before this host expects to take over. That is less than a holder's default grace period.
+const LAPSE_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn {
     Test,
-    /// Test a rejected change again, with the next start that the holder unit makes on this host.
-    Retest,
+    /// Test the change with the next start that the holder unit makes on this host.
+    TestNextStart,
     Copy,
-    Wait,
 }
 
 /// The state of a test.
@@ -40,6 +50,12 @@ fn state(instance: &Instance) -> InstanceState {
     InstanceState::of(&instance.checks)
 }
 
+/// Returns whether the last start has failed, and the holder will try again. One that cannot take the lock reports no key.
+fn retries(instance: &Instance) -> bool {
+    let report = instance.holder_check().and_then(|check| UnitReport::parse(&check.output));
+    state(instance) == InstanceState::FailedStandby && report.is_some_and(|report| !report.key.is_empty())
+}
+
 impl<'i> Pair<'i> {
     /// Returns `None` unless this host has an instance with a holder unit.
     pub(super) fn of(host: &str, instances: &'i [Instance]) -> Option<Pair<'i>> {
@@ -56,7 +72,7 @@ impl<'i> Pair<'i> {
     }
 
     /// The last report of a silent host does not count.
-    fn runs_elsewhere(&self) -> bool {
+    pub(super) fn runs_elsewhere(&self) -> bool {
         let is_alive = |it: &Instance| !it.is_silent();
         self.others.iter().any(|other| state(other).is_active() || (other.holds_lock() && is_alive(other)))
     }
@@ -72,33 +88,46 @@ impl<'i> Pair<'i> {
         self.others.iter().any(|other| state(other).is_active() && fails_on(&other.node.node))
     }
 
-    /// Returns whether the last start on this host has failed, and its holder will try again. One that cannot take the lock reports no key.
-    fn retries_here(&self) -> bool {
-        let report = self.own.holder_check().and_then(|check| UnitReport::parse(&check.output));
-        state(self.own) == InstanceState::FailedStandby && report.is_some_and(|report| !report.key.is_empty())
+    /// Returns whether another host has the lock, and a check of its instance is critical.
+    fn fails_elsewhere(&self) -> bool {
+        self.others
+            .iter()
+            .any(|other| other.holds_lock() && !other.is_silent() && state(other) == InstanceState::Failing)
     }
 
-    /// Returns whether another host has the lock without working yet, so that this one cannot try a start.
-    pub(super) fn starts_elsewhere(&self) -> bool {
-        self.runs_elsewhere() && !self.works_elsewhere()
+    /// Returns whether this host would take a free lock.
+    fn waits_here(&self) -> bool {
+        state(self.own) == InstanceState::Standby || retries(self.own)
+    }
+
+    /// Returns whether only the lock of another host keeps this one from starting the service.
+    fn is_queued_here(&self) -> bool {
+        self.waits_here() && self.runs_elsewhere()
+    }
+
+    /// Returns what this host does with a change when its turn comes.
+    pub(super) fn turn(&self) -> Turn {
+        if self.runs_here() {
+            Turn::Test
+        } else if self.runs_elsewhere() {
+            Turn::Copy
+        } else {
+            Turn::TestNextStart
+        }
     }
 
     /// `unhindered_for`: how long the rollout lock has been free while the service has stayed on one host, and has worked unless that is
     /// this one. `is_new`: the change has only just arrived.
-    pub(super) fn turn(&self, unhindered_for: Duration, is_new: bool) -> Turn {
-        if self.runs_here() {
+    pub(super) fn has_turn(&self, unhindered_for: Duration, is_new: bool) -> bool {
+        match self.turn() {
             // The change may be the correction of a failure. But after a move, the present files get their chance first.
-            let may_test = self.works_here() || is_new || unhindered_for >= RECOVERY_TIME;
-            return if may_test { Turn::Test } else { Turn::Wait };
+            Turn::Test => self.works_here() || is_new || unhindered_for >= RECOVERY_TIME,
+            Turn::Copy => self.works_elsewhere() && unhindered_for >= PRECEDENCE_TIME,
+            // A ready standby is about to start the service, and then makes the test.
+            Turn::TestNextStart => {
+                retries(self.own) && self.others.iter().all(|other| state(other) != InstanceState::Standby)
+            }
         }
-        if self.runs_elsewhere() {
-            let has_passed = self.works_elsewhere() && unhindered_for >= PRECEDENCE_TIME;
-            return if has_passed { Turn::Copy } else { Turn::Wait };
-        }
-        // If no host can start the service with its present files, those are not worth keeping.
-        let may_start = |instance: &Instance| state(instance) == InstanceState::Standby;
-        let is_undecided = state(self.own) == InstanceState::Failing || may_start(self.own);
-        if is_undecided || self.others.iter().any(|other| may_start(other)) { Turn::Wait } else { Turn::Copy }
     }
 
     pub(super) fn verdict(&self) -> Verdict {
@@ -112,35 +141,104 @@ impl<'i> Pair<'i> {
     }
 }
 
-/// What a host has seen of its pair since it has restored its previous files.
+/// What a host has seen of its pair since it has written a change for its next start.
 #[derive(Default)]
+pub(super) struct NextStart {
+    waited: Duration,
+    works_elsewhere_for: Duration,
+}
+
+impl NextStart {
+    /// Adds an observation that stands for `interval`, in which this host has not run the service. Returns whether the test has to end,
+    /// because a start has failed unseen, or because the service works with the previous files.
+    pub(super) fn observe(&mut self, pair: &Pair<'_>, interval: Duration) -> bool {
+        self.works_elsewhere_for =
+            if pair.works_elsewhere() { self.works_elsewhere_for + interval } else { Duration::ZERO };
+        if !pair.is_queued_here() {
+            self.waited += interval;
+        }
+        self.waited >= NEXT_START_TIME || self.works_elsewhere_for >= PROOF_TIME
+    }
+}
+
+/// What a failed test has shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rejection {
+    /// Nothing, because the service did not work before the test either.
+    Inconclusive,
+    /// The change has broken a working instance.
+    Proven,
+    /// Like `Proven`, and this host has tested the change again since the service last worked.
+    Repeated,
+}
+
+/// How a rejection ends while the keys stay the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RejectionEnd {
+    /// This host keeps the lock, and tests the change again with its next start.
+    Retest,
+    /// Any host may test the change.
+    Release,
+}
+
+/// What a host has seen of its pair since it has restored its previous files.
 pub(super) struct Rollback {
-    /// Whether the catalog has shown this host without the lock. Until then, it may still show the start of the failed test.
+    rejection: Rejection,
+    works_for: Duration,
+    outage: Outage,
+}
+
+/// What a host has seen since the service last worked, or else since the failed test.
+#[derive(Default)]
+struct Outage {
+    /// Whether the catalog has shown this host without the lock. Until then, it may still show an earlier start.
     has_waited: bool,
     has_started: bool,
-    /// How long this host has been retrying while no other one had the lock. A start that fails at once never shows in the catalog.
+    /// How long starts have been failing, without the time in which this host was queued.
     down_for: Duration,
+    /// How long the instance on another host has been failing. `None`: the service has not worked yet, so its start may only be slow.
+    fails_elsewhere_for: Option<Duration>,
 }
 
 impl Rollback {
-    /// Adds an observation that stands for `interval`, and returns whether the previous files have failed too.
-    pub(super) fn observe(&mut self, pair: &Pair<'_>, interval: Duration) -> bool {
-        if pair.works_elsewhere() {
-            *self = Rollback::default();
-            return false;
+    pub(super) fn new(rejection: Rejection) -> Rollback {
+        Rollback { rejection, works_for: Duration::ZERO, outage: Outage::default() }
+    }
+
+    /// Adds an observation that stands for `interval`. Returns `None` while the rejection lasts.
+    pub(super) fn observe(&mut self, pair: &Pair<'_>, interval: Duration) -> Option<RejectionEnd> {
+        let works = pair.works_here() || pair.works_elsewhere();
+        self.works_for = if works { self.works_for + interval } else { Duration::ZERO };
+        if self.works_for >= PROOF_TIME {
+            if self.rejection == Rejection::Inconclusive {
+                return Some(RejectionEnd::Release);
+            }
+            self.rejection = Rejection::Proven;
+            self.outage = Outage { fails_elsewhere_for: Some(Duration::ZERO), ..Outage::default() };
+            return None;
         }
+        let outage = &mut self.outage;
         if pair.runs_here() {
-            self.has_started = self.has_waited;
-            return false;
+            outage.has_started = outage.has_waited;
+            return None;
         }
-        self.has_waited = true;
-        if !pair.retries_here() {
-            return false;
+        outage.has_waited = true;
+        let is_down = retries(pair.own) || pair.fails_elsewhere() || pair.others.iter().copied().any(retries);
+        if is_down && !pair.is_queued_here() {
+            outage.down_for += interval;
         }
-        if !pair.starts_elsewhere() {
-            self.down_for += interval;
+        if let Some(time) = &mut outage.fails_elsewhere_for
+            && pair.fails_elsewhere()
+        {
+            *time += interval;
         }
-        self.has_started || self.down_for >= RECOVERY_TIME
+        let has_failed_here = outage.has_started && retries(pair.own);
+        if self.rejection == Rejection::Proven && pair.waits_here() {
+            let has_lapsed = outage.fails_elsewhere_for.is_some_and(|time| time >= LAPSE_TIME);
+            return (has_failed_here || has_lapsed || outage.down_for >= RECOVERY_TIME).then_some(RejectionEnd::Retest);
+        }
+        // The previous files get a start here first, or a bad change could take every start of this host.
+        (has_failed_here || outage.down_for >= NEXT_START_TIME).then_some(RejectionEnd::Release)
     }
 }
 
@@ -166,25 +264,45 @@ mod tests {
         })
     }
 
+    /// Returns the first step for which `observe` has a result. A step has the states of this host and of the other one, and lasts 5 s.
+    /// `*N` repeats it.
+    fn first_result<T>(steps: &str, mut observe: impl FnMut(&Pair<'_>, Duration) -> Option<T>) -> Option<(usize, T)> {
+        let repeated = steps.split(' ').flat_map(|step| {
+            let (states, count) = step.split_once('*').unwrap_or((step, "1"));
+            std::iter::repeat_n(states, count.parse().unwrap())
+        });
+        repeated.enumerate().find_map(|(at, states)| {
+            let (own, other) = states.split_once('/').unwrap();
+            let listed = instances(own, other);
+            let result = observe(&Pair::of("a", &listed).unwrap(), Duration::from_secs(5));
+            result.map(|result| (at + 1, result))
+        })
+    }
+
     #[test]
-    fn only_the_host_that_runs_the_service_tests_a_change() {
-        use Turn::{Copy, Test, Wait};
+    fn a_host_copies_only_a_change_that_works_elsewhere() {
+        let [test, test_next_start, copy] = [Turn::Test, Turn::TestNextStart, Turn::Copy].map(Some);
         for (own, other, expected) in [
-            ("active", "standby", [Test, Test, Test]),
-            ("active", "failed", [Test, Test, Test]),
-            ("starting", "standby", [Test, Wait, Test]),
-            ("standby", "active", [Wait, Wait, Copy]),
-            ("failed", "active", [Wait, Wait, Copy]),
-            ("stopped", "active", [Wait, Wait, Copy]),
-            ("standby", "starting", [Wait, Wait, Wait]),
-            ("standby", "standby", [Wait, Wait, Wait]),
-            ("failed", "standby", [Wait, Wait, Wait]),
-            ("failed", "failed", [Copy, Copy, Copy]),
+            ("active", "standby", [test; 3]),
+            ("active", "failed", [test; 3]),
+            ("starting", "standby", [test, None, test]),
+            ("standby", "active", [None, None, copy]),
+            ("failed", "active", [None, None, copy]),
+            ("stopped", "active", [None, None, copy]),
+            ("standby", "starting", [None; 3]),
+            ("standby", "standby", [None; 3]),
+            ("failed", "standby", [None; 3]),
+            ("failed", "failed", [test_next_start; 3]),
+            ("failed", "stopped", [test_next_start; 3]),
+            ("stopped", "failed", [None; 3]),
+            ("stopped", "stopped", [None; 3]),
+            ("unable", "failed", [None; 3]),
         ] {
             let instances = instances(own, other);
             let pair = Pair::of("a", &instances).unwrap();
-            let turns = [(Duration::ZERO, true), (Duration::ZERO, false), (RECOVERY_TIME, false)];
-            assert_eq!(turns.map(|(time, is_new)| pair.turn(time, is_new)), expected, "{own}, {other}");
+            let times = [(Duration::ZERO, true), (Duration::ZERO, false), (RECOVERY_TIME, false)];
+            let turns = times.map(|(time, is_new)| pair.has_turn(time, is_new).then_some(pair.turn()));
+            assert_eq!(turns, expected, "{own}, {other}");
         }
     }
 
@@ -199,26 +317,52 @@ mod tests {
 
     #[test]
     fn a_rejected_change_is_tested_again_only_when_the_previous_files_have_failed_too() {
-        // Each step has the states of this host and of the other one, and lasts 10 s.
-        for (steps, expected) in [
-            ("failed/active failed/failed failed/failed failed/failed", Some(3)),
-            ("failed/stopped failed/stopped failed/stopped", Some(2)),
-            ("failed/failed starting/failed failed/starting", Some(2)),
-            ("failed/failed active/failed failed/standby", Some(2)),
+        use Rejection::{Inconclusive, Proven, Repeated};
+        use RejectionEnd::{Release, Retest};
+        for (rejection, steps, expected) in [
+            (Proven, "failed/active*2 failed/failed*9", Some((8, Retest))),
+            (Proven, "failed/stopped*9", Some((6, Retest))),
+            (Proven, "failed/failed starting/failed failed/starting", Some((3, Retest))),
+            (Proven, "failed/failed active/failed failed/standby", Some((3, Retest))),
+            // The change is in place before the other host gives up.
+            (Proven, "failed/active*2 failed/starting*9", Some((6, Retest))),
             // The first start is that of the failed test.
-            ("starting/standby failed/standby failed/active", None),
-            ("failed/failed failed/failed failed/active failed/failed", None),
-            ("failed/starting failed/starting failed/starting failed/failed active/failed", None),
-            ("failed/failed active/failed unable/unable unable/unable unable/unable", None),
-            ("stopped/stopped stopped/stopped stopped/stopped", None),
+            (Proven, "starting/standby failed/standby failed/active*40", None),
+            (Proven, "failed/failed*5 failed/active*2 failed/failed*5", None),
+            (Proven, "failed/starting*40 failed/failed active/failed*40", None),
+            (Proven, "failed/failed active/failed unable/unable*40", None),
+            (Proven, "stopped/stopped*40", None),
+            (Proven, "stopped/failed*40", Some((30, Release))),
+            (Repeated, "failed/failed*9 starting/failed failed/failed", Some((11, Release))),
+            (Repeated, "failed/stopped*40", Some((30, Release))),
+            (Repeated, "failed/active*2 failed/failed*9", Some((8, Retest))),
+            (Inconclusive, "failed/starting*40 starting/failed failed/failed", Some((42, Release))),
         ] {
-            let mut rollback = Rollback::default();
-            let failed_at = steps.split(' ').position(|step| {
-                let (own, other) = step.split_once('/').unwrap();
-                let instances = instances(own, other);
-                rollback.observe(&Pair::of("a", &instances).unwrap(), Duration::from_secs(10))
-            });
-            assert_eq!(failed_at, expected, "{steps}");
+            let mut rollback = Rollback::new(rejection);
+            let end = first_result(steps, |pair, interval| rollback.observe(pair, interval));
+            assert_eq!(end, expected, "{rejection:?}, {steps}");
+        }
+    }
+
+    #[test]
+    fn a_change_that_has_failed_during_an_outage_is_tested_again_when_the_service_works() {
+        let mut rollback = Rollback::new(Rejection::Inconclusive);
+        let steps = "failed/active failed/failed failed/active*9";
+        let end = first_result(steps, |pair, interval| rollback.observe(pair, interval));
+        assert_eq!(end, Some((4, RejectionEnd::Release)));
+    }
+
+    #[test]
+    fn a_change_waits_for_the_next_start_until_the_previous_files_work() {
+        for (steps, expected) in [
+            ("failed/failed*40", Some(30)),
+            ("failed/starting*40", None),
+            ("stopped/starting*40", Some(30)),
+            ("failed/active failed/failed failed/active*9", Some(4)),
+        ] {
+            let mut next_start = NextStart::default();
+            let end = first_result(steps, |pair, interval| next_start.observe(pair, interval).then_some(()));
+            assert_eq!(end.map(|(at, ())| at), expected, "{steps}");
         }
     }
 

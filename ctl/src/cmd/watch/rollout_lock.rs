@@ -4,7 +4,7 @@
 //! because the change would break the next instance, too.
 
 use super::{
-    pair_rollout::{Pair, RECOVERY_TIME, Rollback, Turn, Verdict},
+    pair_rollout::{NextStart, Pair, RECOVERY_TIME, Rejection, RejectionEnd, Rollback, Turn, Verdict},
     unit_status,
 };
 use crate::{
@@ -30,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long another host may hold its lock, before the watch reports that. This is the default time limit of a reboot.
 const OTHER_HOLDER_TIME: Duration = Duration::from_secs(15 * 60);
-/// How long a rejected change stays in place for a start. That covers the longest pauses of a holder unit with two other hosts.
-const RETEST_TIME: Duration = Duration::from_secs(150);
+/// How long a host whose test has failed leaves the free lock to the others, whose watches ask for it every second.
+const HANDOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The reason why a change waits.
 struct Wait {
@@ -79,8 +79,14 @@ pub(super) struct HeldLock {
 }
 
 impl HeldLock {
+    fn with_turn(self, turn: Option<Turn>) -> HeldLock {
+        // The lock may be from an earlier change, before which the instance worked.
+        let working_before = if turn == Some(Turn::TestNextStart) { 0 } else { self.working_before };
+        HeldLock { working_before, turn, ..self }
+    }
+
     pub(super) fn is_test(self) -> bool {
-        matches!(self.turn, Some(Turn::Test | Turn::Retest))
+        matches!(self.turn, Some(Turn::Test | Turn::TestNextStart))
     }
 }
 
@@ -194,11 +200,10 @@ impl<'c> RolloutLock<'c> {
             {
                 self.hindered_at.set(Instant::now());
             }
-            let is_test = pair.as_ref().is_some_and(Pair::runs_here);
-            let turn = pair.is_some().then_some(if is_test { Turn::Test } else { Turn::Copy });
-            let held = held.map(|held| HeldLock { turn, ..held });
+            let turn = pair.as_ref().map(Pair::turn);
+            let held = held.map(|held| held.with_turn(turn));
             let wait = match &pair {
-                _ if was_held && held.is_some() && (is_test || pair.is_none()) => None,
+                _ if was_held && held.is_some() && matches!(turn, None | Some(Turn::Test)) => None,
                 Some(pair) => self.wait_of_pair(pair, &instances, rebooting_host, is_new),
                 None => {
                     let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
@@ -236,13 +241,14 @@ impl<'c> RolloutLock<'c> {
         if let Some(host) = reboot.filter(|host| !host.eq_ignore_ascii_case(&self.host) || pair.works_elsewhere()) {
             return Some(Wait::of(&Obstacle::Reboot(host), service));
         }
-        match pair.turn(self.hindered_at.get().elapsed(), is_new) {
-            Turn::Test | Turn::Retest | Turn::Copy => None,
-            Turn::Wait => Some(Wait {
-                text: format!("the active instance of {service} goes first"),
-                normal_duration: RECOVERY_TIME,
-            }),
+        if pair.has_turn(self.hindered_at.get().elapsed(), is_new) {
+            return None;
         }
+        let text = match pair.turn() {
+            Turn::Test | Turn::Copy => format!("the active instance of {service} goes first"),
+            Turn::TestNextStart => format!("{service} has to start on a host, which then tests it"),
+        };
+        Some(Wait { text, normal_duration: RECOVERY_TIME })
     }
 
     /// Creates the key of the lock unless it exists, with the number of instances that must work here before the release. The caller reads
@@ -271,7 +277,7 @@ impl<'c> RolloutLock<'c> {
         if host_count == 0 {
             return Ok(Ok(()));
         }
-        if held.turn == Some(Turn::Retest) && !Box::pin(self.wait_for_start()).await? {
+        if held.turn == Some(Turn::TestNextStart) && !Box::pin(self.wait_for_start(held)).await? {
             return Ok(Err(Verdict::Failed));
         }
         let baseline = Baseline { state: InstanceState::Warning, host_count, cluster_count: None };
@@ -313,23 +319,28 @@ impl<'c> RolloutLock<'c> {
         }
     }
 
-    /// Waits until this host runs the service of its pair. Returns `false` after [`RETEST_TIME`], because a start that fails at once never
-    /// shows in the catalog.
-    async fn wait_for_start(&self) -> anyhow::Result<bool> {
-        let why = format!("{} has also failed with its previous files, so this host tries it again", self.service);
-        self.context.output.warn(&why);
-        unit_status::report_unapplied(&why, self.context);
-        let mut waited = Duration::ZERO;
-        while waited < RETEST_TIME {
+    /// Waits until this host runs the service of its pair. Returns `false` if the test has to end without that.
+    async fn wait_for_start(&self, held: HeldLock) -> anyhow::Result<bool> {
+        let why = format!(
+            "{} does not work with its previous files, so this host tests it with its next start",
+            self.service
+        );
+        unit_status::report_waiting(&format!("the change waits: {why}"), self.context);
+        // A change that has broken an instance has been reported already, and stays a problem.
+        let normal_duration = if held.working_before > 0 { Duration::ZERO } else { RECOVERY_TIME };
+        let written_at = Instant::now();
+        let mut next_start = NextStart::default();
+        loop {
+            if written_at.elapsed() >= normal_duration {
+                unit_status::report_unapplied(&why, self.context);
+            }
             let instances = self.with_retry(async || self.instances().await).await?;
-            match Pair::of(&self.host, &instances) {
-                Some(pair) if pair.runs_here() => return Ok(true),
-                Some(pair) if pair.starts_elsewhere() => {}
-                Some(_) | None => waited += POLL_INTERVAL,
+            let Some(pair) = Pair::of(&self.host, &instances) else { return Ok(false) };
+            if pair.runs_here() || next_start.observe(&pair, POLL_INTERVAL) {
+                return Ok(pair.runs_here());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(false)
     }
 
     /// Returns the facts of this host's instances. Except for a standby, an instance counts as failing if a check is critical or has not
@@ -366,28 +377,42 @@ impl<'c> RolloutLock<'c> {
     pub(super) async fn rejection(&self) -> anyhow::Result<Option<(HeldLock, u64)>> {
         let stored = self.with_retry(async || self.read().await).await?;
         let Some((record, index)) = stored.filter(|(record, _)| record.host == self.host) else { return Ok(None) };
-        let held = HeldLock { index, working_before: record.working, turn: Some(Turn::Retest) };
+        let held = HeldLock { index, working_before: record.working, turn: Some(Turn::TestNextStart) };
         Ok(record.rejected.map(|version| (held, version)))
     }
 
-    /// Reports that a change has failed its test. Returns `true` when the previous files have failed too, and `false` when an operator has
-    /// deleted the lock.
-    pub(super) async fn keep_after_failed_test(&self) -> anyhow::Result<bool> {
-        let why = format!(
-            "{} has failed with it, so this host has its previous files again; correct the keys, or try again with `konsulctl kv delete {}`",
-            self.service, self.key
-        );
+    /// Reports that a change has failed its test, and waits until the previous files, or an operator who deletes the lock, end that.
+    pub(super) async fn keep_after_failed_test(&self, rejection: Rejection) -> anyhow::Result<RejectionEnd> {
+        let RolloutLock { service, key, .. } = self;
+        let why = match rejection {
+            Rejection::Inconclusive => {
+                format!(
+                    "{service} has not worked with it yet, so this host tries its previous files before the next test"
+                )
+            }
+            Rejection::Proven | Rejection::Repeated => format!(
+                "{service} has failed with it, so this host has its previous files again; correct the keys, or try again with `konsulctl kv delete {key}`"
+            ),
+        };
         self.context.output.warn(&why);
         unit_status::report_unapplied(&why, self.context);
-        let mut rollback = Rollback::default();
+        let mut rollback = Rollback::new(rejection);
         while self.is_held().await? {
             let instances = self.with_retry(async || self.instances().await).await?;
-            if Pair::of(&self.host, &instances).is_some_and(|pair| rollback.observe(&pair, POLL_INTERVAL)) {
-                return Ok(true);
+            if let Some(end) = Pair::of(&self.host, &instances).and_then(|pair| rollback.observe(&pair, POLL_INTERVAL))
+            {
+                return Ok(end);
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(false)
+        Ok(RejectionEnd::Release)
+    }
+
+    /// Releases the lock, and lets another host take it first, because the test may have failed for a fault of this host.
+    pub(super) async fn hand_over(&self, held: HeldLock) -> anyhow::Result<()> {
+        self.release(held).await?;
+        sleep(HANDOVER_TIME).await;
+        Ok(())
     }
 
     /// Releases the lock, unless an operator has done so, and another host holds it now.
