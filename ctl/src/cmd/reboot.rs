@@ -303,7 +303,9 @@ impl Candidate<'_> {
         while begun.elapsed() < self.args.time_limit {
             sleep(RETRY_DELAY_MIN).await;
             let path = Path::new(TURN_PATH).with_flag("automatic", self.args.if_required);
-            let Ok(RebootAssessment { obstacle, active_holders, .. }) = self.context.client.get(path).await else {
+            let Ok(RebootAssessment { obstacle, active_holders, uncovered_holders, .. }) =
+                self.context.client.get(path).await
+            else {
                 works_since = None;
                 continue;
             };
@@ -312,7 +314,9 @@ impl Candidate<'_> {
             if has_come_back {
                 break;
             }
-            if obstacle.is_some() || !releasing.is_empty() {
+            // A pair that has failed on all hosts is no obstacle, but has not moved either.
+            let is_uncovered = uncovered_holders.iter().any(|holder| verdict.active_holders.contains(holder));
+            if obstacle.is_some() || is_uncovered || !releasing.is_empty() {
                 works_since = None;
             } else if works_since.get_or_insert_with(Instant::now).elapsed() >= PROOF_TIME {
                 return Ok(true);

@@ -17,6 +17,9 @@ pub struct RebootAssessment {
     /// The holder units whose services have to move to a standby before the reboot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub active_holders: Vec<String>,
+    /// The host's holder units whose services work on no other host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uncovered_holders: Vec<String>,
 }
 
 /// The result of giving up a reboot.

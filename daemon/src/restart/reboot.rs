@@ -102,6 +102,7 @@ pub fn assess(view: &View, request: AssessmentRequest<'_>) -> Result<RebootAsses
         interrupted_services: impact.interruptions,
         held_lock,
         active_holders: impact.active_holders,
+        uncovered_holders: impact.uncovered_holders,
     })
 }
 

@@ -18,6 +18,8 @@ pub struct RebootImpact {
     pub interruptions: Vec<String>,
     /// The holder units whose services have to move first.
     pub active_holders: Vec<String>,
+    /// The holder units whose services work on no other host.
+    pub uncovered_holders: Vec<String>,
 }
 
 /// What worked on a host before its reboot.
@@ -135,6 +137,7 @@ impl RebootImpact {
         let rollouts = rollouts(view)?;
         let mut interruptions = Vec::new();
         let mut active_holders = Vec::new();
+        let mut uncovered_holders = Vec::new();
         let mut blocked: Vec<(Obstacle, &str)> = Vec::new();
         for (lowercase, name) in local_services(view, host)? {
             let instances = read_instances(view, name, |_| false)?;
@@ -146,6 +149,9 @@ impl RebootImpact {
                     instances.iter().any(|other| !other.is_on(host) && other.state == InstanceState::Standby);
                 if holder.is_active && (has_standby || obstacle.is_some()) {
                     active_holders.push(holder.unit.to_owned());
+                }
+                if !instances.iter().any(|other| !other.is_on(host) && other.state.is_active()) {
+                    uncovered_holders.push(holder.unit.to_owned());
                 }
             }
             if let Some(obstacle) = obstacle {
@@ -160,7 +166,7 @@ impl RebootImpact {
         } else {
             running_job(view, host)?.map(|key| format!("the job {key} is running on {host}"))
         };
-        Ok(RebootImpact { obstacle, interruptions, active_holders })
+        Ok(RebootImpact { obstacle, interruptions, active_holders, uncovered_holders })
     }
 }
 
@@ -243,10 +249,15 @@ mod tests {
             checks: vec![Check { id: "report", service_id: "report", ..of_host.clone() }, of_host],
             ..Registration::default()
         };
+        state_of(vec![registration])
+    }
+
+    fn state_of(registrations: Vec<Registration<'_>>) -> ScratchState {
+        let registrations = registrations.into_iter().map(|rows| Command::Catalog(CatalogWrite::Register(rows)));
         let form = Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX });
         let scratch = ScratchState::create(&std::env::temp_dir()).unwrap();
         let mut batch = scratch.store().batch().unwrap();
-        for (index, command) in (1..).zip([form, Command::Catalog(CatalogWrite::Register(registration))]) {
+        for (index, command) in (1..).zip(std::iter::once(form).chain(registrations)) {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             batch.apply(Index::new(index), &prepend_times(CommandTimes::default(), &bytes)).unwrap();
@@ -265,6 +276,30 @@ mod tests {
             let after = state_with(ttl, CheckStatus::Critical, output);
             let found = baseline.regressions(&after.store().view().unwrap(), "a").unwrap();
             assert_eq!(found.is_empty(), has_recovered, "{ttl}, {output}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_pair_that_has_failed_on_both_hosts_is_no_obstacle_but_has_not_moved() {
+        const HOLDER: &str = "konsul-failover@web.service";
+        let failed = format!("standby [state=failed unit={HOLDER}]");
+        let active = format!("running [state=active unit={HOLDER}]");
+        let instance = |name, status, output| Registration {
+            node: Node { name, address: "10.0.0.1", ..Node::default() },
+            service: Some(Service { id: "web", name: "web", ..Service::default() }),
+            checks: vec![Check { id: "holder", service_id: "web", kind: "unit", status, output, ..Check::default() }],
+            ..Registration::default()
+        };
+        for (status, output, uncovered) in
+            [(CheckStatus::Critical, &failed, &[HOLDER][..]), (CheckStatus::Passing, &active, &[])]
+        {
+            let state = state_of(vec![
+                instance("a", CheckStatus::Critical, failed.as_str()),
+                instance("b", status, output.as_str()),
+            ]);
+            let impact = RebootImpact::of_host(&state.store().view().unwrap(), "a", false).unwrap();
+            assert_eq!(impact.obstacle, None);
+            assert_eq!(impact.uncovered_holders, uncovered);
         }
     }
 }
