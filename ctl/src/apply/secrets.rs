@@ -1,8 +1,20 @@
 //! Recognizes secrets by the names of their keys, so that their values reach neither Git nor the log of a job.
 
-/// Parts of the names of keys that usually hold a secret, without punctuation.
-const SECRET_STEMS: [&str; 8] =
-    ["passw", "passphrase", "secret", "token", "credential", "apikey", "accesskey", "privatekey"];
+use std::path::Path;
+
+/// The endings of words, or of two adjacent words, in the names of keys that usually hold a secret.
+const SECRET_ENDINGS: [&str; 10] = [
+    "password",
+    "passwd",
+    "passphrase",
+    "secret",
+    "token",
+    "credential",
+    "apikey",
+    "accesskey",
+    "privatekey",
+    "encryptionkey",
+];
 /// These count only as words of their own, so that `bypass` does not.
 const SECRET_WORDS: [&str; 3] = ["pass", "pw", "pwd"];
 
@@ -13,10 +25,23 @@ pub(crate) fn secret_part(key: &str) -> Option<&str> {
 }
 
 fn has_secret_word(text: &str) -> bool {
-    let text = text.to_lowercase();
-    let words: Vec<&str> = text.split(|char: char| !char.is_alphabetic()).collect();
-    let letters = words.concat();
-    SECRET_STEMS.iter().any(|stem| letters.contains(stem)) || words.iter().any(|word| SECRET_WORDS.contains(word))
+    let words = lowercase_words(text);
+    let pairs = words.windows(2).map(<[String]>::concat);
+    let has_ending =
+        |word: String| SECRET_ENDINGS.iter().any(|ending| word.strip_suffix('s').unwrap_or(&word).ends_with(ending));
+    let is_key_file = Path::new(text).extension().is_some_and(|extension| extension == "key");
+    is_key_file
+        || words.iter().any(|word| SECRET_WORDS.contains(&word.as_str()))
+        || words.iter().cloned().chain(pairs).any(has_ending)
+}
+
+/// Splits a name at everything but letters, and where a capital follows a small letter.
+fn lowercase_words(text: &str) -> Vec<String> {
+    let letters: Vec<char> = text.chars().collect();
+    let is_in_one_word =
+        |a: &char, b: &char| a.is_alphabetic() && b.is_alphabetic() && !(a.is_lowercase() && b.is_uppercase());
+    let words = letters.chunk_by(is_in_one_word).filter(|word| word[0].is_alphabetic());
+    words.map(|word| word.iter().collect::<String>().to_lowercase()).collect()
 }
 
 #[cfg(test)]
@@ -33,7 +58,10 @@ mod tests {
             ("stripe/API-Key", Some("stripe/API-Key")),
             ("private_key", Some("private_key")),
             ("db_pass2", Some("db_pass2")),
-            ("bypass/keyboard", None),
+            ("dbPass", Some("dbPass")),
+            ("secretKey", Some("secretKey")),
+            ("tls.key", Some("tls.key")),
+            ("bypass/keyboard/compass_width/tokenizer", None),
             ("", None),
         ] {
             assert_eq!(secret_part(key), expected, "{key}");
