@@ -5,11 +5,12 @@
 
 use super::restore::RestoreError;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use konsul_api::number::to_u64;
 use konsul_replication::raft::{Consensus, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Author, Command, EnableAcl, Encode,
-    Identities, NotApplied, Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer, is_host_accessor,
+    ANONYMOUS_ACCESSOR, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl, Encode, Identities,
+    NotApplied, Outcome, Proposal, StateError, Store, View, WriteClusterRecord, Writer, is_host_accessor,
 };
 use std::collections::BTreeSet;
 
@@ -97,7 +98,7 @@ impl AclRestorePlan {
             left.push(closed.to_owned());
         }
         if matches!(self, AclRestorePlan::KeepOwn { .. }) {
-            let kept = "the archive's access control, because this cluster already held keys at the archive's time (if it \
+            let kept = "the archive's access control, because this cluster holds keys, and is older than the archive (if it \
                         replaces the archive's, run `konsulctl kv delete --all` and restore again)";
             left.push(kept.to_owned());
         }
@@ -156,21 +157,13 @@ fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
 }
 
-/// Whether a cluster has access control, and has served keys of users beside the archive's cluster. Newer keys, tokens and policies do not
-/// show that, because automation also creates them in a cluster that replaces a lost one. A restore hides the age of its keys.
+/// Whether a cluster already ran when the archive was made, and has keys of users with access control for them. A cluster that replaces a
+/// lost one is younger than its archives, whatever automation has written to it.
 fn is_in_use(view: &View, archive_ms: u64) -> Result<bool, StateError> {
-    if !has_access_control(view)? {
-        return Ok(false);
-    }
-    for entry in view.kv_entries_after(b"", None)? {
-        let key = entry?.key;
-        let Some(write) = view.kv_write_info(key)? else { continue };
-        let is_old = matches!(write.author, Author::Restore) || write.time_ms.is_none_or(|ms| ms < archive_ms);
-        if is_old && !key.starts_with(OWN_KEYS_PREFIX) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let times = view.last_command_times()?;
+    let started_ms = times.wall_ms.saturating_sub(times.cluster_ms);
+    let has_keys = view.key_count()? > to_u64(view.kv_count(OWN_KEYS_PREFIX, usize::MAX)?);
+    Ok(started_ms < archive_ms && has_keys && has_access_control(view)?)
 }
 
 fn restored_key(archive: &View) -> Result<Vec<u8>, StateError> {

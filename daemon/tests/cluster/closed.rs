@@ -110,9 +110,7 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     let revoke =
         |token: &Value| konsulctl::run_ok(lost, &format!("acl token delete {}", token["AccessorID"].as_str().unwrap()));
     revoke(&early);
-    let second = closed_cluster();
-    let new = &second.nodes[0];
-    konsulctl::run_ok(new, "kv put web/color red");
+    let neighbor = closed_cluster();
     konsulctl::run_ok(lost, "kv put web/color blue");
     konsulctl::run_ok(lost, &format!("snapshot save --to {destination}"));
     konsulctl::run_ok(lost, "kv put web/size xl");
@@ -126,18 +124,22 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
     konsulctl::run_ok(lost, &format!("snapshot save {newer}"));
     lost.kill9();
 
+    // A cluster that was in use beside the other one neither gains nor loses a token.
+    let restore = format!("snapshot restore {destination} --allow-cluster-change --yes --no-backup");
+    let in_use = &neighbor.nodes[0];
+    json(in_use, &outdated_automation[0]);
+    konsulctl::run_ok(in_use, "kv put web/color red");
+    let summary = konsulctl::run_ok(in_use, &restore);
+    assert!(summary.contains("keeps its own policies") && summary.contains("kv delete --all"), "{summary}");
+    assert_eq!(read_status(in_use, &kept, "web/size"), 403);
+    assert_eq!(read_status(in_use, early["SecretID"].as_str().unwrap(), "web/size"), 200);
+
+    let second = closed_cluster();
+    let new = &second.nodes[0];
     let [_, _, twin] = outdated_automation.each_ref().map(|line| json(new, line));
     konsulctl::run_ok(new, &format!("acl token delete {}", twin["AccessorID"].as_str().unwrap()));
     konsulctl::run_ok(new, &automation);
     let own = konsulctl::run_ok(new, "acl token create --keys web/");
-    let restore = format!("snapshot restore {destination} --allow-cluster-change --yes --no-backup");
-    // A cluster that was in use beside the other one neither gains nor loses a token.
-    let summary = konsulctl::run_ok(new, &restore);
-    assert!(summary.contains("keeps its own policies") && summary.contains("kv delete --all"), "{summary}");
-    assert_eq!(read_status(new, &kept, "web/size"), 403);
-    assert_eq!(read_status(new, early["SecretID"].as_str().unwrap(), "web/size"), 200);
-
-    konsulctl::run_ok(new, "kv delete --all --yes");
     konsulctl::run_ok(new, "kv put web/heartbeat n1");
     konsulctl::run_ok(new, &format!("{restore} --at-index {index}"));
     assert_eq!(read_status(new, last["SecretID"].as_str().unwrap(), "web/size"), 200);
