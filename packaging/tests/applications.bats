@@ -399,7 +399,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
     reboot_host "$n"
     wait_until "the standby of $name has taken over" 60 passes_on $name "n$((9 - n))"
     wait_until "the reboot has ended" 60 headline_is "Everything works$"
-    is_served $name paired
+    wait_until "it has the change" 90 is_served $name paired
   done
 }
 

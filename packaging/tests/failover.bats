@@ -274,6 +274,19 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   reset_pairs
 }
 
+@test "a reboot during the test of a change does not reject it" {
+  local before
+  find_pair
+  before=$(init_of $ACTIVE)
+  on 1 konsulctl kv put worker/mode rebooted
+  wait_until "the active host tests the change" 15 has_setting $ACTIVE rebooted
+  # PID 1 may be gone before it answers.
+  on $ACTIVE konsulctl reboot || true
+  wait_until "it is back" 120 has_rebooted $ACTIVE "$before"
+  wait_until "both hosts have the change" 120 eval 'has_setting 2 rebooted && has_setting 3 rebooted && has_no_rollout'
+  reset_pairs
+}
+
 @test "a standby whose token is refused or whose unit is masked has failed, and a new token restarts nothing" {
   local before old
   find_pair

@@ -288,7 +288,10 @@ impl<'c> RolloutLock<'c> {
             let mut own = self.with_retry(async || self.instances().await).await?;
             let pair = if held.is_test() { Pair::of(&self.host, &own) } else { None };
             if let Some(verdict @ (Verdict::Failed | Verdict::Interrupted)) = pair.as_ref().map(Pair::verdict) {
-                return Ok(Err(verdict));
+                // A reboot moves the service first, which says nothing about the change.
+                let rebooting_host = self.with_retry(async || Ok(fetch_rebooting_host(&self.client).await?)).await?;
+                let is_rebooting = rebooting_host.is_some_and(|host| host.eq_ignore_ascii_case(&self.host));
+                return Ok(Err(if is_rebooting { Verdict::Interrupted } else { verdict }));
             }
             let is_untested = pair.is_some_and(|pair| !pair.works_here());
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
