@@ -8,9 +8,9 @@
 use crate::acl::api_mode;
 use crate::audit::event;
 use crate::backup::{
-    self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
-    BackupJobFailure, CatalogSelection, CatalogSelectionError, CreatorInfo, EphemeralKeys, JobResult, ReportError,
-    RestoreError, RestoreFailure, RestoredState, SettingsRestore, restore_check,
+    self, AclRestorePlan, AclSelection, AclSelectionError, ArchiveError, ArchiveFault, ArchiveOrigin, BackupJobFailure,
+    CatalogSelection, CatalogSelectionError, CreatorInfo, JobResult, ReportError, RestoreError, RestoreFailure,
+    SettingsRestore, restore_check,
 };
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
@@ -28,6 +28,7 @@ use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
 use crate::http::routes::snapshot::restore_steps::{
     CompletedRestore, PreparedRestore, RestoredCounts, restore_signals, run_audited,
 };
+use crate::http::routes::snapshot::trial::TrialRestore;
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::issuer::Tenant;
 use crate::metrics;
@@ -39,9 +40,7 @@ use konsul_replication::durable::create_unnamed_file;
 use konsul_replication::raft::{Consistency, NotCommitted, ProposeError};
 use konsul_replication::telemetry::chain;
 use konsul_state::{Index, StateError, View};
-use std::fs::File;
 use std::io::{self, Write as _};
-use std::path::Path;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_api(Method::Get, "/v1/cluster/archive", "Save the whole state as a verifiable archive")
@@ -225,36 +224,6 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     response.headers_mut().insert(name::ARCHIVE_INFO, headers::text_value(&info_json));
     headers::add_query_meta(response.headers_mut(), Index::new(info.index), context.leader_contact());
     Ok(response)
-}
-
-/// An archive that was restored on trial.
-struct TrialRestore {
-    archive_info: ArchiveInfo,
-    cluster_id: [u8; 16],
-    created_ms: u64,
-    restored: RestoredState,
-    /// The number of its keys that are not restored.
-    skipped_key_count: u64,
-    demand: konsul_replication::storage::RestoreDemand,
-}
-
-impl TrialRestore {
-    fn run(file: File, dir: &Path, bytes_max: u64) -> Result<TrialRestore, ArchiveError> {
-        let mut archive = Archive::open(file)?;
-        let restored = archive.test_restore(dir, bytes_max)?;
-        let unreadable = |source| ArchiveError::LoadRecords { source };
-        let view = restored.store().view().map_err(unreadable)?;
-        let skipped_key_count = EphemeralKeys::find_in(&view).map_err(unreadable)?.count();
-        let demand = restore_check::measure_demand(&view).map_err(unreadable)?;
-        Ok(TrialRestore {
-            archive_info: archive.info(),
-            cluster_id: archive.header.cluster_id,
-            created_ms: archive.header.created_ms,
-            restored,
-            skipped_key_count,
-            demand,
-        })
-    }
 }
 
 /// Receives an archive, and checks that it can be restored into this cluster.

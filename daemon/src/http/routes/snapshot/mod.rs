@@ -4,4 +4,5 @@ pub(crate) mod archive;
 pub(crate) mod consul;
 pub(crate) mod log;
 pub(crate) mod restore_steps;
+mod trial;
 mod work_file;
