@@ -63,11 +63,10 @@ fn a_voter_without_a_majority_is_not_ready_and_extends_its_start_timeout() {
         let reply = Http::new(nodes[at].2).get("/health/ready").map_err(|error| error.to_string())?;
         if reply.status == 200 { Ok(()) } else { Err(reply.to_string()) }
     };
-    wait_until("two of three serve", || ready(0).and_then(|()| ready(1)));
     let mut n3 = first(2);
     let messages = manager.messages_until(|message| message == "READY=1");
     assert!(messages.iter().any(|message| message.starts_with("STATUS=")), "{messages:?}");
-    wait_until("the third serves", || ready(2));
+    wait_until("all three serve", || (0..3).try_for_each(ready));
 
     // The node is alone, but has all of its data: it is not ready, and alive.
     [&mut n1, &mut n2, &mut n3].into_iter().for_each(|node| node.kill());
