@@ -189,7 +189,7 @@ impl NamedRule {
         }
     }
 
-    /// Of the rules that match a name, the one with the highest precedence applies: that for the exact name, or else the longest prefix.
+    /// Returns the rank among the rules that match a name. The rule for the exact name applies first, and then the longest prefix.
     pub(crate) fn precedence(&self) -> usize {
         if self.kind.ends_with("_prefix") { self.name.len() } else { usize::MAX }
     }

@@ -33,7 +33,7 @@ const UNUSABLE_DIRS: [&str; 7] = ["/tmp", "/var/tmp", "/run", "/dev", "/home", "
 /// Returns the mistakes in settings, each in one sentence.
 pub(crate) type FindMistakes = fn(&BackupConf) -> Vec<String>;
 
-/// What a trial does in a bucket.
+/// The operations with which a trial tests a bucket.
 #[derive(Clone, Copy)]
 pub(super) enum BucketTrial {
     /// Writes, lists, reads and deletes an object.

@@ -314,7 +314,7 @@ impl Candidate<'_> {
             if has_come_back {
                 break;
             }
-            // A pair that has failed on all hosts is no obstacle, but has not moved either.
+            // A pair that has failed on all hosts does not block a reboot, so a missing obstacle does not prove the move.
             let is_uncovered = uncovered_holders.iter().any(|holder| verdict.active_holders.contains(holder));
             if obstacle.is_some() || is_uncovered || !releasing.is_empty() {
                 works_since = None;

@@ -474,7 +474,7 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Releases those of these keys that the session holds, because no host uses them any more. The token may have lost its permission.
+    /// Releases keys that the pair no longer uses. A refusal is ignored, because the token may have lost its permission for them.
     pub(super) async fn release_unused(&self, keys: &[String]) -> Result<(), ClientError> {
         for key in keys {
             match self.release_key(key, &self.id(), &[]).await {

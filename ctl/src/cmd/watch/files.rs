@@ -85,7 +85,7 @@ fn version_of(body: &OptionalBody) -> u64 {
     settings.fold(0, |sum, entry| sum.wrapping_add(entry.modify_index))
 }
 
-/// What has become of the lock that a host has kept after a failed test.
+/// The state of the rollout lock when the wait after a failed test has ended.
 enum KeptLock {
     Released,
     /// The previous files fail too. This host still holds the lock, and tests the change again.

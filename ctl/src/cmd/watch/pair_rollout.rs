@@ -141,7 +141,7 @@ impl<'i> Pair<'i> {
     }
 }
 
-/// What a host has seen of its pair since it has written a change for its next start.
+/// Observations of the pair since this host wrote a change for its next start.
 #[derive(Default)]
 pub(super) struct NextStart {
     waited: Duration,
@@ -161,7 +161,7 @@ impl NextStart {
     }
 }
 
-/// What a failed test has shown.
+/// The conclusion from a failed test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rejection {
     /// Nothing, because the service did not work before the test either.
@@ -181,14 +181,14 @@ pub(super) enum RejectionEnd {
     Release,
 }
 
-/// What a host has seen of its pair since it has restored its previous files.
+/// Observations of the pair since this host restored its previous files.
 pub(super) struct Rollback {
     rejection: Rejection,
     works_for: Duration,
     outage: Outage,
 }
 
-/// What a host has seen since the service last worked, or else since the failed test.
+/// Observations since the service last worked, or else since the failed test.
 #[derive(Default)]
 struct Outage {
     /// Whether the catalog has shown this host without the lock. Until then, it may still show an earlier start.

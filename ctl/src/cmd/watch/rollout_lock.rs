@@ -133,7 +133,7 @@ impl<'c> RolloutLock<'c> {
         Ok(self.client.send_expecting_success(&request).await?.require_unfiltered()?.json().await?)
     }
 
-    /// Returns the instances whose checks report on the watch of each host. There are none unless `konsulctl unit` has set the watches up.
+    /// Returns the instances whose checks report on each host's watch. Only `konsulctl unit` registers them.
     async fn watches(&self) -> anyhow::Result<Vec<Instance>> {
         let path = Path::of_object("/v1/health/service/", &settings_service(self.service));
         match self.client.get::<Vec<Instance>>(path).await {
