@@ -6,7 +6,7 @@ use super::{
     },
     plan::is_coordination_key,
     scope::{EMPTY_MANIFEST, MANIFEST_FILE, ManagedKeyScope, extend_manifest, read_manifest},
-    secrets::secret_part,
+    secrets::{is_prefix_of_secrets, secret_part},
 };
 use crate::{
     client::path::Path as ApiPath,
@@ -39,6 +39,13 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     check_prefix(prefix)?;
     let name = prefix.trim_matches('/');
     let prefix = key_prefix_for_dir(name);
+    if is_prefix_of_secrets(&prefix) {
+        bail!(
+            "the name {prefix} suggests secrets, which do not belong in Git, so nothing was written; to manage such a key anyway, write \
+             {}/kv/{prefix}NAME yourself",
+            dir.display()
+        );
+    }
     let manifest = manifest_with_prefix(dir, name, ignore)?;
     let scope = ManagedKeyScope::parse(&manifest, dir)?;
     let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).with_flag("recurse", true)).await?;

@@ -24,15 +24,22 @@ pub(crate) fn secret_part(key: &str) -> Option<&str> {
     ends.map(|end| &key[..end]).find(|part| has_secret_word(part))
 }
 
+/// Returns whether a prefix is named after the secrets in it, as `prod/db-passwords/` is. `token-service/` names an application.
+pub(super) fn is_prefix_of_secrets(prefix: &str) -> bool {
+    prefix.split('/').any(|segment| ends_with_secret_word(&lowercase_words(segment)))
+}
+
 fn has_secret_word(text: &str) -> bool {
     let words = lowercase_words(text);
-    let pairs = words.windows(2).map(<[String]>::concat);
-    let has_ending =
-        |word: String| SECRET_ENDINGS.iter().any(|ending| word.strip_suffix('s').unwrap_or(&word).ends_with(ending));
     let is_key_file = Path::new(text).extension().is_some_and(|extension| extension == "key");
-    is_key_file
-        || words.iter().any(|word| SECRET_WORDS.contains(&word.as_str()))
-        || words.iter().cloned().chain(pairs).any(has_ending)
+    is_key_file || (1..=words.len()).any(|end| ends_with_secret_word(&words[..end]))
+}
+
+fn ends_with_secret_word(words: &[String]) -> bool {
+    let last_two = words[words.len().saturating_sub(2)..].concat();
+    let singular = last_two.strip_suffix('s').unwrap_or(&last_two);
+    words.last().is_some_and(|word| SECRET_WORDS.contains(&word.as_str()))
+        || SECRET_ENDINGS.iter().any(|ending| singular.ends_with(ending))
 }
 
 /// Splits a name at everything but letters, and where a capital follows a small letter.
@@ -66,5 +73,11 @@ mod tests {
         ] {
             assert_eq!(secret_part(key), expected, "{key}");
         }
+    }
+
+    #[test]
+    fn only_the_last_word_of_a_segment_makes_a_prefix_secret() {
+        let prefixes = ["secrets/", "prod/db-passwords/eu/", "web/apiKeys/", "token-service/", "web/", ""];
+        assert_eq!(prefixes.map(is_prefix_of_secrets), [true, true, true, false, false, false]);
     }
 }

@@ -204,6 +204,9 @@ fn after_apply_init_prune_covers_the_whole_prefix_except_ignored_keys_and_locks(
     for key in ["web/db/host", "web/db/port", "web/db/password", "web/old/flag", "web/job/.lock", "shop/a"] {
         assert_eq!(send_as(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
     }
+    konsulctl::run_ok(node, "kv put secrets/db hunter2");
+    assert!(konsulctl::run_failing(node, &format!("apply --init secrets/ {place}")).contains("suggests secrets"));
+    konsulctl::run_ok(node, "kv delete secrets/db");
     let mistyped = konsulctl::run_failing(node, &format!("apply --init config/web/ --ignore */pasword {place}"));
     assert!(mistyped.contains("matches no key") && !dir.path().join("kv").exists(), "{mistyped}");
     let init = run_expecting(node, &format!("apply --init config/web/ --ignore */password {place}"), 0);
