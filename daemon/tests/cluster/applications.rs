@@ -55,6 +55,22 @@ impl Drop for Watch {
     }
 }
 
+#[test]
+fn a_directory_keeps_its_files_until_a_rebuilt_cluster_has_their_prefix() {
+    let [lost, rebuilt] = [(); 2].map(|()| Cluster::start(1));
+    konsulctl::run_ok(&lost.nodes[0], "kv put web/password first");
+    Watch::start(&lost.nodes[0], &lost.dir, "", &[]).wait_file("password", "first");
+
+    let server = &rebuilt.nodes[0];
+    let watch = Watch::start(server, &lost.dir, "", &[]);
+    watch.wait_log("the files are from another cluster");
+    assert_eq!(watch.read("password"), "first");
+    konsulctl::run_ok(server, "kv put web/password second");
+    watch.wait_file("password", "second");
+    konsulctl::run_ok(server, "kv delete web/password");
+    watch.wait_file("password", "absent");
+}
+
 fn send_ok(host: &Node, token: &str, line: &str, body: &Value) -> Value {
     let reply = send_as(host, token, line, &body.to_string());
     assert_eq!(reply.status, 200, "{reply}");

@@ -9,11 +9,16 @@ use super::{
 };
 use crate::{
     apply::directory::is_lock_key,
+    client::Client,
     context::Context,
     exit::usage_error,
     feed::{ChangeFeed, OptionalBody, decode_or_default},
 };
-use konsul_api::kv::{KvEntry, RESTART_TURN_PREFIX};
+use anyhow::bail;
+use konsul_api::{
+    acl::ModeResponse,
+    kv::{KvEntry, RESTART_TURN_PREFIX},
+};
 use nix::unistd::{Group, User, getegid, geteuid};
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -102,6 +107,8 @@ enum TestEnd {
 /// Gives each state of a prefix to a directory and to the command.
 pub(super) struct FileUpdater<'c> {
     prefix: &'c str,
+    /// For this datacenter, because a link does not show which cluster is at its other end.
+    client: Client,
     directory: KeyDirectory,
     lock: Option<RolloutLock<'c>>,
     /// The files of locks that the directory has.
@@ -137,6 +144,7 @@ impl<'c> FileUpdater<'c> {
         let directory = KeyDirectory::open(path, layout, FileAccess { uid, gid, mode: args.mode })?;
         let mut updater = FileUpdater {
             prefix,
+            client: context.client.recreate().with_datacenter(None),
             directory,
             lock: None,
             lock_paths: BTreeSet::new(),
@@ -179,6 +187,26 @@ impl<'c> FileUpdater<'c> {
         })
     }
 
+    /// Refuses to empty the directory for another cluster. One that replaces a lost cluster has no keys until its restore.
+    async fn check_cluster(&mut self, body: &OptionalBody) -> anyhow::Result<()> {
+        let Ok(files) = self.files(body) else { return Ok(()) };
+        let removes_all = files.all.len() == files.lock_paths.len() && !self.has_settings(&files);
+        let mark = match self.client.get::<ModeResponse>("/v1/acl/mode").await {
+            Ok(response) => response.cluster_mark,
+            Err(error) if removes_all => return Err(error.into()),
+            // These files need no such check, and the next change records their cluster.
+            Err(_) => return Ok(()),
+        };
+        if removes_all && self.directory.is_from_other_cluster(&mark) {
+            bail!(
+                "the files are from another cluster, and this one has no keys under {}; restore or write the keys, or remove the \
+                 directory",
+                self.prefix
+            );
+        }
+        self.directory.set_cluster(&mark)
+    }
+
     fn write(&mut self, files: PrefixFiles) -> anyhow::Result<()> {
         if !self.directory.has(&files.all) {
             self.directory.write(files.all)?;
@@ -213,6 +241,12 @@ impl<'c> FileUpdater<'c> {
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
+        let Some(checked) = handler.unless_stopped(Box::pin(self.check_cluster(&body))).await else {
+            return Ok(Outcome::Stopped);
+        };
+        if let Err(why) = checked {
+            return Ok(Outcome::Refused(why));
+        }
         // The lock is moved out and put back below, because the calls in between borrow `self` mutably.
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
         let outcome = Box::pin(self.update_in_turn(body, &lock, feed, handler)).await;
@@ -296,6 +330,9 @@ impl<'c> FileUpdater<'c> {
             return Ok(Outcome::Stopped);
         };
         let (held, body) = taken?;
+        if let Err(why) = Box::pin(self.check_cluster(&body)).await {
+            return self.finish_under_lock(Outcome::Refused(why), false, lock, held, feed).await;
+        }
         let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
         let needs_recovery = self.is_command_due || has_changed;
         if held.is_test() && needs_recovery {

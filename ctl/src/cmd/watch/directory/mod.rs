@@ -92,6 +92,20 @@ impl KeyDirectory {
         matches!(self.reopen_and_list(), Ok(Some(_)))
     }
 
+    /// Returns whether the files come from another cluster than the one with this mark.
+    pub(super) fn is_from_other_cluster(&mut self, mark: &str) -> bool {
+        self.exists() && self.store.cluster_mark().is_some_and(|known| known != mark)
+    }
+
+    /// Records the cluster from which the files come from now on.
+    pub(super) fn set_cluster(&mut self, mark: &str) -> anyhow::Result<()> {
+        self.reopen_and_list()?;
+        if self.store.cluster_mark().is_none_or(|known| known != mark) {
+            self.store.set_cluster_mark(mark).with_context(|| format!("write {}", self.path.display()))?;
+        }
+        Ok(())
+    }
+
     /// Returns whether these files were written last. A later edit does not count, because an application that rewrites one of its files
     /// would be restarted without end.
     pub(super) fn has(&mut self, files: &Files) -> bool {

@@ -14,6 +14,8 @@ use std::{
 
 /// The beginning of the names under which files and links are written before they are renamed.
 const PENDING_PREFIX: &str = "pending";
+/// The file with the mark of the cluster that the files come from.
+const CLUSTER_FILE: &str = "cluster";
 
 pub(super) struct Store {
     /// The directory that contains the store.
@@ -65,6 +67,20 @@ impl Store {
 
     pub(super) fn pending_name(number: usize) -> OsString {
         format!("{PENDING_PREFIX}{number}").into()
+    }
+
+    /// Returns `None` if no cluster is recorded, as by versions before 2.0.
+    pub(super) fn cluster_mark(&self) -> Option<String> {
+        self.dir.open_file(CLUSTER_FILE.as_ref()).and_then(io::read_to_string).ok()
+    }
+
+    pub(super) fn set_cluster_mark(&self, mark: &str) -> io::Result<()> {
+        let pending = Store::pending_name(0);
+        let write = |mut file: File| file.write_all(mark.as_bytes()).and_then(|()| file.sync_all());
+        let written = self.dir.create_new_file(&pending).and_then(write);
+        let renamed = written.and_then(|()| self.dir.rename(&pending, &self.dir, CLUSTER_FILE.as_ref()));
+        self.clear_pending();
+        renamed.and_then(|()| self.dir.as_file()?.sync_all())
     }
 
     /// Removes what a failed or interrupted change has left. If that fails, the next change reports that the name exists.
