@@ -196,8 +196,8 @@ struct Outage {
     has_started: bool,
     /// How long starts have been failing, without the time in which this host was queued.
     down_for: Duration,
-    /// How long the instance on another host has been failing. `None`: the service has not worked yet, so its start may only be slow.
-    fails_elsewhere_for: Option<Duration>,
+    /// How long the instance on another host has been failing. If its start is only slow, [`NextStart`] takes the change back.
+    fails_elsewhere_for: Duration,
 }
 
 impl Rollback {
@@ -214,7 +214,7 @@ impl Rollback {
                 return Some(RejectionEnd::Release);
             }
             self.rejection = Rejection::Proven;
-            self.outage = Outage { fails_elsewhere_for: Some(Duration::ZERO), ..Outage::default() };
+            self.outage = Outage::default();
             return None;
         }
         let outage = &mut self.outage;
@@ -227,14 +227,12 @@ impl Rollback {
         if is_down && !pair.is_queued_here() {
             outage.down_for += interval;
         }
-        if let Some(time) = &mut outage.fails_elsewhere_for
-            && pair.fails_elsewhere()
-        {
-            *time += interval;
+        if pair.fails_elsewhere() {
+            outage.fails_elsewhere_for += interval;
         }
         let has_failed_here = outage.has_started && retries(pair.own);
         if self.rejection == Rejection::Proven && pair.waits_here() {
-            let has_lapsed = outage.fails_elsewhere_for.is_some_and(|time| time >= LAPSE_TIME);
+            let has_lapsed = outage.fails_elsewhere_for >= LAPSE_TIME;
             return (has_failed_here || has_lapsed || outage.down_for >= RECOVERY_TIME).then_some(RejectionEnd::Retest);
         }
         // The previous files get a start here first, or a bad change could take every start of this host.
@@ -326,10 +324,11 @@ mod tests {
             (Proven, "failed/failed active/failed failed/standby", Some((3, Retest))),
             // The change is in place before the other host gives up.
             (Proven, "failed/active*2 failed/starting*9", Some((6, Retest))),
+            (Proven, "failed/starting*9", Some((4, Retest))),
             // The first start is that of the failed test.
             (Proven, "starting/standby failed/standby failed/active*40", None),
             (Proven, "failed/failed*5 failed/active*2 failed/failed*5", None),
-            (Proven, "failed/starting*40 failed/failed active/failed*40", None),
+            (Proven, "failed/starting*3 failed/failed active/failed*40", None),
             (Proven, "failed/failed active/failed unable/unable*40", None),
             (Proven, "stopped/stopped*40", None),
             (Proven, "stopped/failed*40", Some((30, Release))),
