@@ -150,6 +150,7 @@ pub(crate) fn check_rule_names(policy: &str, rules: &str, context: &Context) -> 
 /// The level of a rule. Of two rules for the same name, the later variant applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Level {
+    Lookup,
     Read,
     List,
     Write,
@@ -163,6 +164,7 @@ impl Level {
             return None;
         }
         match value.as_str()?.to_ascii_lowercase().as_str() {
+            "lookup" => Some(Level::Lookup),
             "read" => Some(Level::Read),
             "list" => Some(Level::List),
             "write" => Some(Level::Write),

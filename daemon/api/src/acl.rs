@@ -348,6 +348,9 @@ pub struct AgentEnforcedRule {
     pub is_prefix: bool,
     /// `deny`, `read`, `list` or `write`.
     pub level: String,
+    /// Whether `read` stands for `lookup`. Version 1.1.0 would take that word for `deny`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lookup: bool,
 }
 
 /// Returns the description of the token with which this host registers its services in Consul after `konsulctl migrate back`. The

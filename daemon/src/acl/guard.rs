@@ -72,11 +72,13 @@ pub fn to_api_rules(permissions: &Permissions) -> Vec<AgentEnforcedRule> {
 }
 
 fn to_api_rule(rule: Rule) -> AgentEnforcedRule {
+    let is_lookup = rule.level == Level::Lookup;
     AgentEnforcedRule {
         resource: rule.resource.keyword().to_owned(),
         name: rule.name,
         is_prefix: rule.is_prefix,
-        level: rule.level.keyword().to_owned(),
+        level: if is_lookup { Level::Read } else { rule.level }.keyword().to_owned(),
+        is_lookup,
     }
 }
 
@@ -89,7 +91,10 @@ pub fn from_api_rules(rules: &[AgentEnforcedRule]) -> Permissions {
 /// A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
 fn from_api_rule(rule: &AgentEnforcedRule) -> Option<Rule> {
     let resource = Resource::from_keyword(&rule.resource)?;
-    let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
+    let level = match Level::from_keyword(&rule.level) {
+        Some(Level::Read) if rule.is_lookup => Level::Lookup,
+        level => level.unwrap_or(Level::Deny),
+    };
     Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
 }
 
@@ -521,11 +526,13 @@ mod tests {
 
     #[test]
     fn an_agent_authorizes_like_a_server() {
-        let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
+        let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny"
+            node_prefix "" { policy = "lookup" }"#;
         let permissions = Permissions::from_rules(&Rule::parse(rules).unwrap()).with_list_level(true);
         let holder =
             Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9, modify_index: Index::ZERO });
         let described = AclGuard::for_token(Arc::clone(&holder), Index::new(3), None).agent_permissions();
+        assert!(described.rules.iter().all(|rule| rule.level != "lookup"));
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
         assert_eq!(AclGuard::from_agent_permissions(&described).0.unwrap().token, holder);
         assert!(AclGuard::from_agent_permissions(&AclGuard::ALLOW_ALL.agent_permissions()).allows_all());

@@ -322,10 +322,16 @@ fn acl_restore_steps(archive: &View, here: &View) -> Result<[Vec<EncodedCommand>
     Ok([definitions, dependents, vec![enable], vec![done]])
 }
 
-/// Returns the steps of a plan that [inherits](AclRestorePlan::inherits). The first one deletes the tokens that the archive has revoked.
+/// Returns the steps of a plan that [inherits](AclRestorePlan::inherits). The first one repeats the revocations of the archive's
+/// cluster, so that provisioning cannot create those tokens afterwards either.
 fn steps_of_plan(plan: AclRestorePlan, archive: &View, here: &View) -> Result<Vec<Vec<EncodedCommand>>, StateError> {
-    let deletions = revived_tokens(archive, here)?.into_iter().map(AclWrite::DeleteToken);
-    let mut steps: Vec<Vec<EncodedCommand>> = vec![deletions.map(|deletion| EncodedCommand::of(&deletion)).collect()];
+    let mut revocations: Vec<_> = revived_tokens(archive, here)?.into_iter().map(AclWrite::DeleteToken).collect();
+    for secret_hash in archive.acl_revoked_secrets()? {
+        if !here.is_acl_secret_revoked(&secret_hash)? {
+            revocations.push(AclWrite::RevokedSecret(secret_hash));
+        }
+    }
+    let mut steps: Vec<Vec<EncodedCommand>> = vec![revocations.iter().map(EncodedCommand::of).collect()];
     if matches!(plan, AclRestorePlan::Restore { .. }) {
         steps.extend(acl_restore_steps(archive, here)?);
     }

@@ -82,6 +82,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
             name: (*name).to_owned(),
             is_prefix: true,
             level: "read".to_owned(),
+            is_lookup: false,
         };
         let rules = reads.iter().map(rule).collect();
         AclGuard::from_agent_permissions(&AgentEnforcedPermissions { rules, ..AgentEnforcedPermissions::default() })

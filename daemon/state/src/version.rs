@@ -9,7 +9,7 @@
 //! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
 //! | 6 | links between datacenters ([`crate::JoinRole::Datacenter`], [`crate::WriteLink`]) |
 //! | 7 | the deletion of replaced keys in steps ([`crate::Restore::Sweep`]) |
-//! | 8 | the mark of an undo ([`crate::KeepHistory`]), grants ([`crate::WriteGrants`]), and lookups without a token ([`crate::AclWrite::LocalLookup`]) |
+//! | 8 | the mark of an undo ([`crate::KeepHistory`]), grants ([`crate::WriteGrants`]), lookups ([`crate::AclWrite::LocalLookup`], [`crate::Level::Lookup`]), and the revocations of a lost cluster ([`crate::AclWrite::RevokedSecret`]) |
 //!
 //! A binary applies the entries of every version, by the rules of that version. Since version 5 the state machine keeps the index of a
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the

@@ -152,4 +152,40 @@ fn a_rebuilt_cluster_gets_every_token_that_the_archived_log_does_not_revoke() {
         assert_eq!(read_status(new, token["SecretID"].as_str().unwrap(), "web/size"), 403);
     }
     assert_eq!(send_as(new, "", "GET /v1/catalog/nodes", "").status, 200);
+
+    // This cluster is provisioned only after its restore.
+    let third = closed_cluster();
+    konsulctl::run_ok(&third.nodes[0], &restore);
+    for line in &outdated_automation[..2] {
+        assert!(konsulctl::run_failing(&third.nodes[0], line).contains("revoked"));
+    }
+}
+
+#[test]
+fn an_application_finds_other_services_without_the_output_of_their_checks() {
+    let cluster = closed_cluster();
+    let node = &cluster.nodes[0];
+    for name in ["web", "db"] {
+        let checks = json!([
+            { "CheckID": format!("{name}-http"), "ServiceID": name, "Output": "response" },
+            { "CheckID": format!("{name}-unit"), "ServiceID": name, "Output": "state", "Type": "unit" },
+        ]);
+        let body = json!({ "Node": "h", "Address": "192.0.2.1", "Service": { "Service": name }, "Checks": checks });
+        let response = node.admin_request("PUT", "/v1/catalog/register", body.to_string().as_bytes()).unwrap();
+        assert_eq!(response.status, 200, "{response}");
+    }
+    let [all, units] = [["response", "state"], ["", "state"]];
+    for (options, of_web, of_db) in [
+        ("--keys web/", units, units),
+        ("--service web", all, units),
+        ("--keys web/ --service web", all, units),
+        ("--keys web/ --policy builtin/global-read-only", all, all),
+    ] {
+        let token = konsulctl::run_ok(node, &format!("acl token create {options}"));
+        for (service, expected) in [("web", of_web), ("db", of_db)] {
+            let checks: Vec<Value> = send_as(node, &token, &format!("GET /v1/health/checks/{service}"), "").json();
+            let outputs: Vec<_> = checks.iter().map(|check| check["Output"].as_str().unwrap()).collect();
+            assert_eq!(outputs, expected, "{options}, {service}");
+        }
+    }
 }

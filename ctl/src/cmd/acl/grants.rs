@@ -17,8 +17,8 @@ use serde_json::json;
 /// What an application needs besides its keys: sessions for locks, the name of its host, which lock clients ask for, and the catalog.
 const APPLICATION_RULES: &str = r#"session_prefix "" { policy = "write" }
 agent_prefix "" { policy = "read" }
-node_prefix "" { policy = "read" }
-service_prefix "" { policy = "read" }
+node_prefix "" { policy = "lookup" }
+service_prefix "" { policy = "lookup" }
 "#;
 /// The prefix of the keys that `konsul-failover@.service` locks.
 const FAILOVER_LOCK_PREFIX: &str = "konsul/locks/";
@@ -31,7 +31,7 @@ const NAME_CHARS_MAX: usize = 64;
 #[derive(Debug, clap::Args)]
 pub(crate) struct GrantArgs {
     /// Allow writing and locking the keys under this prefix, which ends with a slash, or else this one key. Also allows sessions and
-    /// reading the catalog; may be repeated
+    /// looking up services; may be repeated
     #[arg(long, value_name = "PREFIX")]
     keys: Vec<String>,
     /// Allow the client to provide this service; may be repeated

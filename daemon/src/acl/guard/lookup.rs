@@ -50,23 +50,43 @@ pub fn may_see_whole_catalog(guard: &AclGuard) -> bool {
     [Resource::Node, Resource::Service].into_iter().all(|kind| token.permissions.allows_reading_tree(kind, b""))
 }
 
-/// Returns whether the client may see the output and the definitions of the checks of a service or host that it sees. That takes a
-/// token, because they contain what an application has answered, and sometimes its secrets.
+/// Whose details a client sees among the checks of a service or host.
+#[derive(PartialEq, Eq)]
+enum CheckDetails {
+    None,
+    /// These report the state of a systemd unit, from which the hosts of a standby pair learn where their service runs.
+    OfUnitChecks,
+    All,
+}
+
+/// Details take a token, because they contain what an application has answered, and sometimes its secrets.
+fn check_details(guard: &AclGuard, resource: Resource, name: &str) -> CheckDetails {
+    let Some(Enforcement { token, lookup, watch_mode: None, .. }) = &guard.0 else { return CheckDetails::All };
+    let name = name.as_bytes();
+    let own = match lookup {
+        _ if token.accessor == ANONYMOUS_ACCESSOR => return CheckDetails::None,
+        Lookup::Local { own } if !own.allows(resource, name, Level::Read) => return CheckDetails::None,
+        Lookup::Local { own } => own,
+        Lookup::ByToken | Lookup::NeedsToken => &token.permissions,
+    };
+    if own.allows_only_lookup(resource, name) { CheckDetails::OfUnitChecks } else { CheckDetails::All }
+}
+
+/// Returns whether the client may see the output and the definitions of all checks of a service or host that it sees.
 pub fn may_see_check_details(guard: &AclGuard, resource: Resource, name: &str) -> bool {
-    match &guard.0 {
-        _ if is_enforced_anonymous(guard) => false,
-        Some(Enforcement { lookup: Lookup::Local { own }, watch_mode: None, .. }) => {
-            own.allows(resource, name.as_bytes(), Level::Read)
-        }
-        Some(_) | None => true,
-    }
+    check_details(guard, resource, name) == CheckDetails::All
 }
 
 fn hides_details_of(guard: &AclGuard, check: &Check<'_>) -> bool {
-    if check.service_id.is_empty() {
-        !may_see_check_details(guard, Resource::Node, check.node)
+    let details = if check.service_id.is_empty() {
+        check_details(guard, Resource::Node, check.node)
     } else {
-        !may_see_check_details(guard, Resource::Service, check.service_name)
+        check_details(guard, Resource::Service, check.service_name)
+    };
+    match details {
+        CheckDetails::None => true,
+        CheckDetails::OfUnitChecks => check.kind != "unit",
+        CheckDetails::All => false,
     }
 }
 

@@ -5,7 +5,7 @@ use super::row::AclToken;
 use crate::cluster_record;
 use crate::codec::Reader;
 use crate::fields::{Decode, encoded, fields};
-use crate::schema::{RECORDS, Tables};
+use crate::schema::{ACL_SECRETS, RECORDS, Tables};
 use crate::version::{self, VERSION_OF_SAFE_DEFAULTS};
 use crate::writes::Writes;
 use crate::{Index, StateError, View};
@@ -110,6 +110,19 @@ pub(super) fn remember(w: &mut Writes<'_>, index: Index, remains: &TokenRemains)
     cluster_record::put(w, index, COUNT_KEY, &encoded(&(number + 1)))?;
     cluster_record::put(w, index, &order_key(number), &encoded(&deletion))?;
     cluster_record::put(w, index, &name_key(&remains.accessor), &encoded(&token))
+}
+
+/// Records a secret as revoked that no token has here. Returns whether none has it.
+pub(super) fn remember_foreign_revocation(
+    w: &mut Writes<'_>,
+    index: Index,
+    secret_hash: &[u8; 32],
+) -> Result<bool, StateError> {
+    if w.tables.at(ACL_SECRETS).get(&w.txn, secret_hash)?.is_some() {
+        return Ok(false);
+    }
+    let remains = TokenRemains { accessor: [0; 16], description: String::new(), revoked_secret: Some(*secret_hash) };
+    remember(w, index, &remains).map(|()| true)
 }
 
 /// Forgets that a secret was revoked.

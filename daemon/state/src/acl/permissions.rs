@@ -109,7 +109,7 @@ impl Permissions {
                 level => level,
             };
             let names = own_rules.combine(other_rules, |own_level, other_level| {
-                effective_level(self, own_level).lower(effective_level(other, other_level))
+                effective_level(self, own_level).min(effective_level(other, other_level))
             });
             if names != NameRules::default() {
                 result.insert(*resource, names);
@@ -126,6 +126,11 @@ impl Permissions {
     /// Whether a name may be used at the wanted level. The exact rule for the name decides, else the rule with the longest matching prefix.
     pub fn allows(&self, resource: Resource, name: &[u8], wanted: Level) -> bool {
         self.level(resource, &resource.normalize_name(name)).is_some_and(|level| level.includes(wanted))
+    }
+
+    /// Whether a host or a service may be read only without the details of its checks.
+    pub fn allows_only_lookup(&self, resource: Resource, name: &[u8]) -> bool {
+        self.level(resource, &resource.normalize_name(name)) == Some(Level::Lookup)
     }
 
     /// Whether at least one resource of this kind may be written.

@@ -28,11 +28,13 @@ pub enum Resource {
     Session,
 }
 
-/// The level of access that a rule grants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The level of access that a rule grants, from the lowest to the highest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
     /// No access.
     Deny,
+    /// Reading hosts or services, without the output and definitions of their checks. Policies can have it since cluster version 8.
+    Lookup,
     /// Reading.
     Read,
     /// Reading, and listing the names under a prefix. It applies to keys only.
@@ -94,12 +96,13 @@ impl Resource {
 }
 
 impl Level {
-    const ALL: [Level; 4] = [Level::Deny, Level::Read, Level::List, Level::Write];
+    const ALL: [Level; 5] = [Level::Deny, Level::Lookup, Level::Read, Level::List, Level::Write];
 
     /// Returns the spelling in policies.
     pub fn keyword(self) -> &'static str {
         match self {
             Level::Deny => "deny",
+            Level::Lookup => "lookup",
             Level::Read => "read",
             Level::List => "list",
             Level::Write => "write",
@@ -112,31 +115,14 @@ impl Level {
         Level::ALL.into_iter().find(|level| level.keyword().eq_ignore_ascii_case(word))
     }
 
-    /// Merges two rules for the same name: deny overrides write, write overrides list, and list overrides read.
+    /// Merges two rules for the same name. A deny applies, and otherwise the higher level.
     pub(super) fn merged(self, other: Level) -> Level {
-        let strength = |level| match level {
-            Level::Read => 0,
-            Level::List => 1,
-            Level::Write => 2,
-            Level::Deny => 3,
-        };
-        if strength(other) > strength(self) { other } else { self }
+        if self == Level::Deny || other == Level::Deny { Level::Deny } else { self.max(other) }
     }
 
-    /// Returns the level that both include.
-    pub(super) fn lower(self, other: Level) -> Level {
-        if self.includes(other) { other } else { self }
-    }
-
-    /// Whether this level includes the wanted one.
+    /// Whether this level allows a request that needs the wanted one. `lookup` allows all reads, and only reduces their responses.
     pub(super) fn includes(self, wanted: Level) -> bool {
-        let height = |level| match level {
-            Level::Deny => 0,
-            Level::Read => 1,
-            Level::List => 2,
-            Level::Write => 3,
-        };
-        self != Level::Deny && height(self) >= height(wanted)
+        self != Level::Deny && self.max(Level::Read) >= wanted
     }
 }
 
@@ -224,6 +210,9 @@ fn parse_level(resource: Resource, field: &Field, value: &Value) -> Result<Level
         Some(Level::List) if resource != Resource::Key => {
             Err(format!("line {}: only keys support `list`; use read, write or deny", field.line))
         }
+        Some(Level::Lookup) if !matches!(resource, Resource::Node | Resource::Service) => {
+            Err(format!("line {}: only hosts and services support `lookup`; use read, write or deny", field.line))
+        }
         Some(level) => Ok(level),
         None => Err(format!("line {}: {word:?} is not read, write, list or deny", field.line)),
     }
@@ -262,6 +251,7 @@ mod tests {
             ("\nsrevice \"web\" { policy = \"read\" }", "line 2: there are no rules for \"srevice\""),
             ("acl = \"read\"\nacl = \"write\"", "line 2: acl appears twice; remove one of them"),
             ("service \"web\" { policy = \"list\" }", "line 1: only keys support `list`; use read, write or deny"),
+            ("acl = \"lookup\"", "line 1: only hosts and services support `lookup`; use read, write or deny"),
             ("key \"a\" { policy = \"rw\" }", "line 1: \"rw\" is not read, write, list or deny"),
             ("key \"a\" { }", "line 1: \"a\" has no `policy`"),
             ("key \"a\" { policy = \"read\"", "line 1: a block is not closed: } is missing"),

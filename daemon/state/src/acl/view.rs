@@ -311,14 +311,15 @@ fn applies_in_datacenter(datacenters: &[impl AsRef<str>], here: &str) -> bool {
 }
 
 fn add_identity_rules(identities: &Identities<'_>, datacenter: &str, rules: &mut Vec<Rule>) {
-    let read = |resource| Rule::new(resource, "", true, Level::Read);
+    let for_all = |resource, level| Rule::new(resource, "", true, level);
     for service in identities.services.iter().filter(|service| applies_in_datacenter(&service.datacenters, datacenter))
     {
         let proxy = format!("{}-sidecar-proxy", service.name);
         rules.extend([service.name, &proxy].map(|name| Rule::new(Resource::Service, name, false, Level::Write)));
-        rules.extend([read(Resource::Service), read(Resource::Node)]);
+        rules.extend([Resource::Service, Resource::Node].map(|resource| for_all(resource, Level::Lookup)));
     }
     for node in identities.nodes.iter().filter(|node| node.datacenter.eq_ignore_ascii_case(datacenter)) {
-        rules.extend([Rule::new(Resource::Node, node.name, false, Level::Write), read(Resource::Service)]);
+        rules.push(Rule::new(Resource::Node, node.name, false, Level::Write));
+        rules.push(for_all(Resource::Service, Level::Read));
     }
 }

@@ -5,7 +5,7 @@ use super::host_token::is_host_accessor;
 use super::login::{self, AclAuthMethod, AclBindingRule};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
 use super::row::{AclPolicy, AclRole, AclToken};
-use super::rule::Rule;
+use super::rule::{Level, Rule};
 use super::settings::AclMode;
 use super::view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, READ_ONLY_POLICY_ID};
 use crate::fields::{Encode, encoded, variants};
@@ -56,6 +56,8 @@ pub enum AclWrite<'a> {
     DeleteBindingRule([u8; 16]),
     /// Deletes tokens that expired before this time, in milliseconds since 1970. One command deletes only a limited number of them.
     DeleteExpiredTokens(u64),
+    /// Records the hash of a secret that another cluster has revoked, unless a token has that secret here.
+    RevokedSecret([u8; 32]),
 }
 
 variants!(AclWrite<'a> {
@@ -75,6 +77,7 @@ variants!(AclWrite<'a> {
     14 => LocalAdminOnly(is_so),
     15 => RequireListLevel(is_so),
     16 => LocalLookup(is_so),
+    17 => RevokedSecret(secret_hash),
 });
 
 /// The outcome is whether the change was made. It is not made if the object to delete does not exist, or if another client has already
@@ -85,12 +88,20 @@ impl Proposal for AclWrite<'_> {
     const METRIC_LABELS: &'static [&'static str] = &["acl"];
 
     fn cluster_version_min(&self) -> u32 {
-        if matches!(self, AclWrite::LocalLookup(_)) { VERSION_OF_SAFE_DEFAULTS } else { Self::CLUSTER_VERSION_MIN }
+        match self {
+            AclWrite::LocalLookup(_) | AclWrite::RevokedSecret(_) => VERSION_OF_SAFE_DEFAULTS,
+            AclWrite::Policy(policy) if has_lookup_rule(policy) => VERSION_OF_SAFE_DEFAULTS,
+            _known_to_all_versions => Self::CLUSTER_VERSION_MIN,
+        }
     }
 
     fn convert_outcome(outcome: Outcome) -> Result<bool, NotApplied> {
         expect_written(outcome)
     }
+}
+
+fn has_lookup_rule(policy: &AclPolicy<'_>) -> bool {
+    Rule::parse(policy.rules).is_ok_and(|rules| rules.iter().any(|rule| rule.level == Level::Lookup))
 }
 
 impl AclWrite<'_> {
@@ -111,7 +122,8 @@ impl AclWrite<'_> {
             | AclWrite::DeleteToken(_)
             | AclWrite::DeleteAuthMethod(_)
             | AclWrite::DeleteBindingRule(_)
-            | AclWrite::DeleteExpiredTokens(_) => None,
+            | AclWrite::DeleteExpiredTokens(_)
+            | AclWrite::RevokedSecret(_) => None,
         }
     }
 }
@@ -201,6 +213,9 @@ impl<'a> LogCommand<'a> for AclWrite<'a> {
             AclWrite::DeleteAuthMethod(name) => login::delete_method(w, index, name),
             AclWrite::DeleteBindingRule(id) => login::delete_binding(w, index, id),
             AclWrite::DeleteExpiredTokens(now_ms) => login::delete_expired_tokens(w, index, *now_ms),
+            AclWrite::RevokedSecret(secret_hash) => {
+                former_tokens::remember_foreign_revocation(w, index, secret_hash).map(Outcome::Written)
+            }
         }
     }
 }

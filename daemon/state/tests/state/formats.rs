@@ -126,6 +126,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("acl-mode", Command::Acl(AclWrite::Mode(AclMode::Watch))),
         ("acl-hosts-only", Command::Acl(AclWrite::LocalAdminOnly(true))),
         ("acl-local-lookup", Command::Acl(AclWrite::LocalLookup(true))),
+        ("acl-revoked-secret", Command::Acl(AclWrite::RevokedSecret([7; 32]))),
         ("acl-key-list", Command::Acl(AclWrite::RequireListLevel(true))),
         ("acl-bootstrap", Command::Acl(AclWrite::Bootstrap(acl_token()))),
         ("acl-policy", Command::Acl(AclWrite::Policy(POLICY))),

@@ -84,7 +84,9 @@ impl Pair {
         // The status would show only the part after this word.
         let line = line.replacen(" Output:", ":", 1);
         let output: String = line.trim_end_matches([':', ' ']).chars().take(OUTPUT_CHARS_MAX).collect();
-        Some(format!("the check {} was critical: {output}", check.id))
+        // The token may not be allowed to read the output.
+        let separator = if output.is_empty() { "" } else { ": " };
+        Some(format!("the check {} was critical{separator}{output}", check.id))
     }
 
     pub(super) fn successor(&self) -> Successor {

@@ -295,7 +295,8 @@ mod tests {
         let limits = LiveLimits::new(HttpLimits::unlimited());
         let seen = |readable: &str, path: &str| {
             let (resource, level) = ("key".to_owned(), "read".to_owned());
-            let rule = AgentEnforcedRule { resource, name: readable.to_owned(), is_prefix: true, level };
+            let rule =
+                AgentEnforcedRule { resource, name: readable.to_owned(), is_prefix: true, level, is_lookup: false };
             let guard = AclGuard::from_agent_permissions(&AgentEnforcedPermissions {
                 rules: vec![rule],
                 ..AgentEnforcedPermissions::default()
