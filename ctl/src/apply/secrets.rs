@@ -1,7 +1,5 @@
 //! Recognizes secrets by the names of their keys, so that their values reach neither Git nor the log of a job.
 
-use std::path::Path;
-
 /// The endings of words, or of two adjacent words, in the names of keys that usually hold a secret.
 const SECRET_ENDINGS: [&str; 10] = [
     "password",
@@ -17,6 +15,7 @@ const SECRET_ENDINGS: [&str; 10] = [
 ];
 /// These count only as words of their own, so that `bypass` does not.
 const SECRET_WORDS: [&str; 3] = ["pass", "pw", "pwd"];
+const SECRET_EXTENSIONS: [&str; 2] = [".key", ".env"];
 
 /// Returns a key up to the end of its first segment that names a secret: `db/secrets` for `db/secrets/admin`.
 pub(crate) fn secret_part(key: &str) -> Option<&str> {
@@ -31,8 +30,8 @@ pub(super) fn is_prefix_of_secrets(prefix: &str) -> bool {
 
 fn has_secret_word(text: &str) -> bool {
     let words = lowercase_words(text);
-    let is_key_file = Path::new(text).extension().is_some_and(|extension| extension == "key");
-    is_key_file || (1..=words.len()).any(|end| ends_with_secret_word(&words[..end]))
+    SECRET_EXTENSIONS.iter().any(|extension| text.ends_with(extension))
+        || (1..=words.len()).any(|end| ends_with_secret_word(&words[..end]))
 }
 
 fn ends_with_secret_word(words: &[String]) -> bool {
@@ -68,6 +67,7 @@ mod tests {
             ("dbPass", Some("dbPass")),
             ("secretKey", Some("secretKey")),
             ("tls.key", Some("tls.key")),
+            ("env/.env", Some("env/.env")),
             ("bypass/keyboard/compass_width/tokenizer", None),
             ("", None),
         ] {
