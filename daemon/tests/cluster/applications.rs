@@ -56,14 +56,15 @@ impl Drop for Watch {
 }
 
 #[test]
-fn a_directory_keeps_its_files_until_a_rebuilt_cluster_has_their_prefix() {
+fn a_directory_keeps_its_files_until_a_rebuilt_cluster_has_their_keys() {
     let [lost, rebuilt] = [(); 2].map(|()| Cluster::start(1));
     konsulctl::run_ok(&lost.nodes[0], "kv put web/password first");
     Watch::start(&lost.nodes[0], &lost.dir, "", &[]).wait_file("password", "first");
 
     let server = &rebuilt.nodes[0];
+    konsulctl::run_ok(server, "kv put web/version 2");
     let watch = Watch::start(server, &lost.dir, "", &[]);
-    watch.wait_log("the files are from another cluster");
+    watch.wait_log("this one lacks the key web/password");
     assert_eq!(watch.read("password"), "first");
     konsulctl::run_ok(server, "kv put web/password second");
     watch.wait_file("password", "second");

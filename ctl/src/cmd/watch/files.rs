@@ -18,6 +18,7 @@ use anyhow::bail;
 use konsul_api::{
     acl::ModeResponse,
     kv::{KvEntry, RESTART_TURN_PREFIX},
+    text::escape_single_line,
 };
 use nix::unistd::{Group, User, getegid, geteuid};
 use std::{collections::BTreeSet, path::PathBuf};
@@ -187,21 +188,28 @@ impl<'c> FileUpdater<'c> {
         })
     }
 
-    /// Refuses to empty the directory for another cluster. One that replaces a lost cluster has no keys until its restore.
+    /// Refuses to remove a file for another cluster, because one that replaces a lost cluster lacks the keys until its restore.
     async fn check_cluster(&mut self, body: &OptionalBody) -> anyhow::Result<()> {
         let Ok(files) = self.files(body) else { return Ok(()) };
-        let removes_all = files.all.len() == files.lock_paths.len() && !self.has_settings(&files);
+        let removed = self.directory.first_removed_by(&files.all);
         let mark = match self.client.get::<ModeResponse>("/v1/acl/mode").await {
             Ok(response) => response.cluster_mark,
-            Err(error) if removes_all => return Err(error.into()),
+            Err(error) if removed.is_some() => return Err(error.into()),
             // These files need no such check, and the next change records their cluster.
             Err(_) => return Ok(()),
         };
-        if removes_all && self.directory.is_from_other_cluster(&mark) {
+        let may_be_rebuilt = match self.directory.cluster() {
+            Some(known) => known != mark,
+            None => files.all.is_empty(),
+        };
+        if let Some(path) = removed
+            && may_be_rebuilt
+        {
             bail!(
-                "the files are from another cluster, and this one has no keys under {}; restore or write the keys, or remove the \
+                "the files may be from another cluster, and this one lacks the key {}{}; restore or write that key, or remove the \
                  directory",
-                self.prefix
+                self.prefix,
+                escape_single_line(path.as_os_str().as_encoded_bytes())
             );
         }
         self.directory.set_cluster(&mark)

@@ -92,15 +92,20 @@ impl KeyDirectory {
         matches!(self.reopen_and_list(), Ok(Some(_)))
     }
 
-    /// Returns whether the files come from another cluster than the one with this mark.
-    pub(super) fn is_from_other_cluster(&mut self, mark: &str) -> bool {
-        self.exists() && self.store.cluster_mark().is_some_and(|known| known != mark)
+    /// Returns the first file that writing these files would remove.
+    pub(super) fn first_removed_by(&mut self, files: &Files) -> Option<PathBuf> {
+        self.reopen_and_list().ok()??.paths.into_iter().find(|path| !files.contains_key(path))
     }
 
-    /// Records the cluster from which the files come from now on.
+    /// Returns the mark of the cluster that the files come from. Versions before 2.0 record none.
+    pub(super) fn cluster(&self) -> Option<String> {
+        self.store.cluster_mark()
+    }
+
+    /// Records the cluster that the files belong to from now on.
     pub(super) fn set_cluster(&mut self, mark: &str) -> anyhow::Result<()> {
         self.reopen_and_list()?;
-        if self.store.cluster_mark().is_none_or(|known| known != mark) {
+        if self.cluster().is_none_or(|known| known != mark) {
             self.store.set_cluster_mark(mark).with_context(|| format!("write {}", self.path.display()))?;
         }
         Ok(())

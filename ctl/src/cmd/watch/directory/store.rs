@@ -69,7 +69,6 @@ impl Store {
         format!("{PENDING_PREFIX}{number}").into()
     }
 
-    /// Returns `None` if no cluster is recorded, as by versions before 2.0.
     pub(super) fn cluster_mark(&self) -> Option<String> {
         self.dir.open_file(CLUSTER_FILE.as_ref()).and_then(io::read_to_string).ok()
     }
