@@ -125,7 +125,7 @@ remove_node4() {
   switch_program "$CURRENT"
   # That version forms an open cluster.
   on 1 konsulctl acl enable --watch --anonymous discovery
-  on 1 konsulctl acl token create --keys written/ --secret-file - <<<"$TOKEN"
+  on 1 konsulctl acl token create --allow 'key_prefix:write written/' --secret-file - <<<"$TOKEN"
   on 1 konsulctl acl enable
 
   on 1 sh -c 'cd /root && /usr/share/konsul/scripts/generate-certs.sh --cluster-name prod --nodes 3'
