@@ -30,9 +30,7 @@ pub(super) fn worst_status(host: &HostRows, node: &str, service_id: &str, alias_
     match counted.max_by_key(|check| check.status) {
         None => CheckResult::passing("No checks found."),
         Some(worst) if worst.status == CheckStatus::Passing => CheckResult::passing("All checks passing."),
-        Some(worst) => CheckResult {
-            status: worst.status,
-            output: format!("Aliased check {:?} failing: {}", worst.name, worst.output),
-        },
+        // The client that reads this check may not be allowed to read the output of the other one.
+        Some(worst) => CheckResult { status: worst.status, output: format!("Aliased check {:?} failing", worst.name) },
     }
 }

@@ -186,6 +186,23 @@ fn an_application_finds_other_services_without_the_output_of_their_checks() {
             let checks: Vec<Value> = send_as(node, &token, &format!("GET /v1/health/checks/{service}"), "").json();
             let outputs: Vec<_> = checks.iter().map(|check| check["Output"].as_str().unwrap()).collect();
             assert_eq!(outputs, expected, "{options}, {service}");
+            let get =
+                json!([{ "Check": { "Verb": "get", "Check": { "Node": "h", "CheckID": format!("{service}-http") } } }]);
+            let response: Value = send_as(node, &token, "PUT /v1/txn", &get.to_string()).json();
+            assert_eq!(response["Results"][0]["Check"]["Output"], expected[0], "{options}, {service}");
         }
     }
+
+    // An alias would show the output to every reader of its own service.
+    let db = json!({ "Name": "db", "Check": { "TTL": "1h" } }).to_string();
+    node.admin_request("PUT", "/v1/agent/service/register", db.as_bytes()).unwrap();
+    node.admin_request("PUT", "/v1/agent/check/fail/service:db?note=response", b"").unwrap();
+    let token = konsulctl::run_ok(node, "acl token create --service shop");
+    let shop = json!({ "Name": "shop", "Check": { "AliasService": "db" } }).to_string();
+    assert_eq!(send_as(node, &token, "PUT /v1/agent/service/register", &shop).status, 200);
+    let checks = wait_until("the alias reports the failure", || {
+        let checks = send_as(node, &token, "GET /v1/health/checks/shop", "").text();
+        if checks.contains("failing") { Ok(checks) } else { Err(checks) }
+    });
+    assert!(!checks.contains("response"), "{checks}");
 }

@@ -82,8 +82,7 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         })
     }
 
-    /// Checks the permissions for an alias check. It copies the status and output of other checks, so the client must be allowed to read
-    /// those.
+    /// Checks the permissions for an alias check. It copies the status of other checks, so the client must be allowed to read those.
     fn authorize_alias(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
         let Probe::Alias { node, service_id } = &wanted.job.probe else { return Ok(()) };
         let node = if node.is_empty() { self.host } else { node.as_str() };

@@ -7,7 +7,7 @@ use crate::issuer::IssuerError;
 use hyper::header::{HeaderMap, HeaderValue};
 use konsul_api::error_reason::ErrorReason;
 use konsul_replication::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
-use konsul_state::{NotApplied, TxnFailureCause, TxnOutcome};
+use konsul_state::{NotApplied, TxnFailure, TxnFailureCause};
 use std::error::Error;
 
 /// Returns the reason of this error alone, without its causes.
@@ -64,10 +64,8 @@ pub(super) fn add_header(headers: &mut HeaderMap, reason: Option<ErrorReason>) {
 }
 
 /// Adds the reason of the first failed operation to the response of a transaction that was rolled back.
-pub(crate) fn add_txn_header(headers: &mut HeaderMap, outcome: &TxnOutcome) {
-    if let Err(failures) = outcome
-        && let Some(first) = failures.first()
-    {
+pub(crate) fn add_txn_header(headers: &mut HeaderMap, failures: &[TxnFailure]) {
+    if let Some(first) = failures.first() {
         let reason = match first.cause {
             TxnFailureCause::LockHeld => Some(ErrorReason::LockHeld),
             TxnFailureCause::LockDelay => Some(ErrorReason::LockDelay),

@@ -79,7 +79,8 @@ pub(crate) fn key_rules(app: &str) -> impl Iterator<Item = Rule> {
 /// Returns the rules of a host token. A host registers its services itself, so the token only reads them, and cannot change the
 /// instances on other hosts.
 pub(super) fn host_rules(identities: &Identities<'_>) -> Vec<Rule> {
-    let mut rules = Vec::from([Resource::Node, Resource::Session].map(|kind| Rule::new(kind, "", true, Level::Read)));
+    let mut rules =
+        vec![Rule::new(Resource::Node, "", true, Level::Lookup), Rule::new(Resource::Session, "", true, Level::Read)];
     rules.extend(identities.nodes.iter().map(|host| Rule::new(Resource::Session, host.name, false, Level::Write)));
     for app in &identities.services {
         rules.push(Rule::new(Resource::Service, app.name, false, Level::Read));

@@ -25,9 +25,10 @@ use crate::http::routes::catalog::host_protection;
 use crate::http::routes::catalog::json::is_checked_host;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::catalog::secrets::restore_password;
+use hyper::Response;
 use hyper::header::CONTENT_TYPE;
 use konsul_replication::raft::{Consistency, ProposeError};
-use konsul_state::{TxnOp, TxnOutcome, TxnResult, View};
+use konsul_state::{TxnFailure, TxnOp, TxnOutcome, TxnResult, View};
 use operation::{Op, OpEnvelope, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +101,7 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
     }
     let planned = match operation::plan(ops) {
         Ok(planned) => planned,
-        Err(failures) => return respond(context, request, &Err(failures), None),
+        Err(failures) => return Ok(rolled_back(&failures, None)),
     };
     let guard = match context.acl_guard(request) {
         Ok(guard) => guard,
@@ -108,9 +109,9 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         Err(_) => context.fresh_acl_guard(request).await?,
     };
     let (planned, positions) = permissions::remove_hidden_reads(&guard, planned);
-    let respond_with = |outcome: TxnOutcome| {
-        let outcome = outcome.map_err(|failures| permissions::remap_positions(failures, &positions));
-        respond(context, request, &outcome, None)
+    let respond_with = |outcome: TxnOutcome| match outcome {
+        Ok(results) => respond(context, request, &results, &guard, None),
+        Err(failures) => Ok(rolled_back(&permissions::remap_positions(failures, &positions), None)),
     };
     for _ in 0..TRIES_MAX {
         let ops = resolve_ops(context, &planned).await?;
@@ -234,7 +235,7 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
     let options = request.query.read_options(request.headers)?;
     let mut response = match operation::plan(ops) {
         Ok(planned) => respond_from_view(context, request, planned, context.requested_view(options).await?)?,
-        Err(failures) => respond(context, request, &Err(failures), Some(context.leader_contact().is_leader_known))?,
+        Err(failures) => rolled_back(&failures, Some(context.leader_contact().is_leader_known)),
     };
     // There is no index, because a transaction cannot block.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());
@@ -261,12 +262,12 @@ fn respond_from_view(
     match outcome_if_small {
         Some(Ok(results)) => {
             let results = visible_results(results, &planned, &ops, &guard);
-            respond(context, request, &Ok(results), Some(known_leader))
+            respond(context, request, &results, &guard, Some(known_leader))
         }
         Some(Err(failures)) => {
             let failures = operation::with_planned_failure_reasons(failures, &planned);
             let failures = permissions::remap_positions(failures, &positions);
-            let mut response = respond(context, request, &Err(failures), Some(known_leader))?;
+            let mut response = rolled_back(&failures, Some(known_leader));
             response.headers_mut().extend(denied.reason_headers);
             Ok(response)
         }
@@ -279,11 +280,12 @@ fn respond_from_view(
     }
 }
 
-/// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
+/// Returns 200 with the results. `known_leader` is set for a transaction that only reads.
 fn respond(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    result: &TxnOutcome,
+    results: &[TxnResult],
+    guard: &AclGuard,
     known_leader: Option<bool>,
 ) -> ApiResult {
     let is_checked = |host: &str| match context.cluster.consensus.state().view() {
@@ -291,13 +293,16 @@ fn respond(
         // In doubt, secrets stay hidden.
         Err(_) => true,
     };
-    let out = response::encode(result, known_leader, request.datacenter, is_checked)?;
-    if result.is_ok() {
-        let out = if request.wants_pretty() { json::pretty_print(&out) } else { out };
-        return Ok(headers::ok_response(value::MIME_JSON, Body::from(out)));
-    }
+    let out = response::encode_results(results, guard, known_leader, request.datacenter, is_checked)?;
+    let out = if request.wants_pretty() { json::pretty_print(&out) } else { out };
+    Ok(headers::ok_response(value::MIME_JSON, Body::from(out)))
+}
+
+/// Returns 409 with every failure.
+fn rolled_back(failures: &[TxnFailure], known_leader: Option<bool>) -> Response<Body> {
+    let out = response::encode_failures(failures, known_leader);
     let mut response = headers::response(status::STATUS_ROLLED_BACK, Body::from(out));
     response.headers_mut().insert(CONTENT_TYPE, value::MIME_JSON);
-    reason::add_txn_header(response.headers_mut(), result);
-    Ok(response)
+    reason::add_txn_header(response.headers_mut(), failures);
+    response
 }

@@ -8,7 +8,7 @@ use crate::http::read::large::{DocumentPart, ListDocument};
 use crate::http::routes::catalog::json::{self as rows, UnsetTagsFormat};
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, Check, DecodeError, Entry, Index, Node, Row, Service, StateError, TxnEntry,
-    TxnOp, TxnOutcome, TxnResult, View,
+    TxnFailure, TxnOp, TxnResult, View,
 };
 
 /// The text before and after each result.
@@ -81,44 +81,45 @@ fn empty_entry(key: &[u8]) -> TxnEntry {
     }
 }
 
-/// Encodes the response as compact JSON. `known_leader` is set for a transaction that only reads.
-pub(super) fn encode(
-    result: &TxnOutcome,
+/// Encodes the response of a successful transaction as compact JSON. `known_leader` is set for a transaction that only reads.
+pub(super) fn encode_results(
+    results: &[TxnResult],
+    guard: &AclGuard,
     known_leader: Option<bool>,
     datacenter: &str,
     is_checked: impl Fn(&str) -> bool,
 ) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(256);
-    match result {
-        Ok(results) => {
-            out.extend_from_slice(RESULTS_PREFIX);
-            for (n, result) in results.iter().enumerate() {
-                if n > 0 {
-                    out.push(b',');
-                }
-                match result {
-                    TxnResult::Key(entry) => write_entry(&mut out, &to_entry(entry)),
-                    TxnResult::Node(row) => write_node(&mut out, &row.node()?, datacenter),
-                    TxnResult::Service(row) => write_service(&mut out, &row.service()?),
-                    TxnResult::Check(row) => write_check(&mut out, &row.check()?, &is_checked),
-                }
-            }
-            out.extend_from_slice(NO_ERRORS_SUFFIX);
+    out.extend_from_slice(RESULTS_PREFIX);
+    for (n, result) in results.iter().enumerate() {
+        if n > 0 {
+            out.push(b',');
         }
-        Err(failures) => {
-            out.extend_from_slice(b"{\"Results\":null,\"Errors\":[");
-            for (n, failure) in failures.iter().enumerate() {
-                out.extend_from_slice(if n > 0 { b",{\"OpIndex\":" } else { b"{\"OpIndex\":" });
-                json::write_number(&mut out, failure.op_index.into());
-                out.extend_from_slice(b",\"What\":");
-                json::write_string(&mut out, failure.what.as_bytes());
-                out.push(b'}');
-            }
-            out.push(b']');
+        match result {
+            TxnResult::Key(entry) => write_entry(&mut out, &to_entry(entry)),
+            TxnResult::Node(row) => write_node(&mut out, &row.node()?, datacenter),
+            TxnResult::Service(row) => write_service(&mut out, &row.service()?),
+            TxnResult::Check(row) => write_check(&mut out, &row.check()?, guard, &is_checked),
         }
     }
+    out.extend_from_slice(NO_ERRORS_SUFFIX);
     write_end(&mut out, known_leader);
     Ok(out)
+}
+
+/// Does the same for a transaction that was rolled back.
+pub(super) fn encode_failures(failures: &[TxnFailure], known_leader: Option<bool>) -> Vec<u8> {
+    let mut out = b"{\"Results\":null,\"Errors\":[".to_vec();
+    for (n, failure) in failures.iter().enumerate() {
+        out.extend_from_slice(if n > 0 { b",{\"OpIndex\":" } else { b"{\"OpIndex\":" });
+        json::write_number(&mut out, failure.op_index.into());
+        out.extend_from_slice(b",\"What\":");
+        json::write_string(&mut out, failure.what.as_bytes());
+        out.push(b'}');
+    }
+    out.push(b']');
+    write_end(&mut out, known_leader);
+    out
 }
 
 fn write_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
@@ -145,9 +146,9 @@ fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>) {
     out.push(b'}');
 }
 
-fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, is_checked: impl FnOnce(&str) -> bool) {
+fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, guard: &AclGuard, is_checked: impl FnOnce(&str) -> bool) {
     out.extend_from_slice(b"{\"Check\":");
-    rows::write_check(out, row, UnsetTagsFormat::Null, is_checked);
+    rows::write_check(out, &shown_check(guard, row), UnsetTagsFormat::Null, is_checked);
     out.push(b'}');
 }
 
@@ -172,7 +173,7 @@ fn current_row_json(
         }
         CatalogRow::Check(check) => {
             if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.may_see_check(&row.value)) {
-                write_check(&mut out, &shown_check(guard, &row), |host| rows::is_checked_host(view, host));
+                write_check(&mut out, &row, guard, |host| rows::is_checked_host(view, host));
             }
         }
     }
@@ -203,7 +204,7 @@ fn to_entry(entry: &TxnEntry) -> Entry<'_> {
     }
 }
 
-/// Returns the response of `encode` as a document that is written while it is sent. The transaction only reads, and no operation fails.
+/// Returns the response of `encode_results` as a document that is written while it is sent. The transaction only reads, and no operation fails.
 pub(super) fn read_only_txn_document(
     planned: &[PlannedOp<'_>],
     view: &View,
@@ -245,7 +246,7 @@ pub(super) fn read_only_txn_document(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use konsul_state::{KvWrite, TxnFailure};
+    use konsul_state::KvWrite;
 
     fn result(key: &str, value: Option<&str>) -> TxnResult {
         let value = value.map(|value| value.as_bytes().to_vec());
@@ -254,13 +255,13 @@ mod tests {
 
     #[test]
     fn responses_match_the_types_of_the_api() {
-        let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1", |_| false).unwrap();
+        let results = [result("k", Some("v")), result("k", None)];
+        let out = encode_results(&results, &AclGuard::ALLOW_ALL, Some(true), "dc1", |_| false).unwrap();
         let response: konsul_api::txn::TxnResponse = serde_json::from_slice(&out).unwrap();
         let results = response.results.unwrap();
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
         assert!(response.read.unwrap().known_leader);
-        let out =
-            encode(&Err(vec![TxnFailure::other(2, "key \"a\" exists".to_owned())]), None, "dc1", |_| false).unwrap();
+        let out = encode_failures(&[TxnFailure::other(2, "key \"a\" exists".to_owned())], None);
         let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
