@@ -17,6 +17,8 @@ setup_file() {
   on 1 systemctl stop nginx memcached haproxy postgresql postfix cron
   on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
+  TOKEN=$(management_token 1)
+  export TOKEN
   on_each "2 3" join_as_agent
   on_each "2 3" install_units
 }
