@@ -122,6 +122,8 @@ struct Enforcement {
     /// Whether a list left out elements that the client may not see.
     has_filtered_results: Arc<AtomicBool>,
     lookup: Lookup,
+    /// The name of the agent on whose admin socket the client is.
+    own_host: Option<Arc<str>>,
 }
 
 /// What a client may look up in the catalog.
@@ -160,6 +162,7 @@ impl AclGuard {
             link_policy: None,
             has_filtered_results: Arc::default(),
             lookup: Lookup::ByToken,
+            own_host: None,
         }))
     }
 
@@ -179,6 +182,7 @@ impl AclGuard {
             link_policy: Some(policy),
             has_filtered_results: Arc::default(),
             lookup: Lookup::ByToken,
+            own_host: None,
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Looks up the permissions of a client.
 
-use super::guard::lookup::{LOOKUP_PERMISSIONS, with_lookup_rule};
+use super::guard::lookup::{LOOKUP_PERMISSIONS, with_lookup_rule, with_own_host};
 use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSOR, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
 use super::policy_cache::CompiledPolicies;
@@ -42,7 +42,14 @@ pub struct Caller {
     /// Whether the client is on the host that it asks, and looks up hosts or services.
     is_local_lookup: bool,
     /// The agent for whose applications the client acts, in addition to what its principal may do.
-    host: Option<Arc<HostTokenId>>,
+    host: Option<Arc<AgentIdentity>>,
+}
+
+/// An agent that has proved its key.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct AgentIdentity {
+    name: Arc<str>,
+    token_id: HostTokenId,
 }
 
 impl Caller {
@@ -63,8 +70,8 @@ impl Caller {
 
     /// Returns the same client with the grants of an agent.
     #[must_use]
-    pub fn acting_for(self, host: Arc<HostTokenId>) -> Caller {
-        Caller { host: Some(host), ..self }
+    pub fn acting_for(self, name: Arc<str>, token_id: HostTokenId) -> Caller {
+        Caller { host: Some(Arc::new(AgentIdentity { name, token_id })), ..self }
     }
 
     /// Returns whether the client is on the admin socket of an agent, and has sent no token.
@@ -186,7 +193,11 @@ impl AclResolver {
         } else {
             self.guard_in_datacenter(caller, None, view)?
         };
-        // A host finds all services, but sees the details of checks only for its own applications.
+        let guard = match &caller.host {
+            Some(host) => with_own_host(guard, &host.name),
+            None => guard,
+        };
+        // A host finds all services, but sees the details of other hosts' checks only for its own applications.
         if guard.accessor().is_some_and(|accessor| is_host_accessor(&accessor)) {
             return Ok(with_lookup_rule(guard, true));
         }
@@ -269,7 +280,7 @@ impl AclResolver {
         };
         if other_datacenter.is_none()
             && let Some(host) = &caller.host
-            && let Some(mut granted) = self.token_of_secret(Some(host.secret_hash()), view)?
+            && let Some(mut granted) = self.token_of_secret(Some(host.token_id.secret_hash()), view)?
         {
             // A grant takes nothing away from what the anonymous token or the default token of the host allows.
             granted.permissions.include(&token.permissions);

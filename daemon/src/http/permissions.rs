@@ -56,7 +56,7 @@ pub(crate) fn identify_caller(route: &Route, client: &Client, query: &QueryStrin
     let is_lookup = listed_resources(route) == CATALOG || route.permission == RequiredPermission::AgentConnection;
     let caller = Caller::new(identify_client(client, query, headers), is_local && is_lookup);
     match client.agent() {
-        Some(host) if has_host_mark(headers) => caller.acting_for(Arc::clone(&host.token_id)),
+        Some(host) if has_host_mark(headers) => caller.acting_for(Arc::clone(&host.name), host.token_id),
         Some(_) | None => caller,
     }
 }

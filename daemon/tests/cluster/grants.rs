@@ -57,6 +57,12 @@ fn an_agent_acts_only_for_its_applications_until_they_are_withdrawn() {
     let health = |host| root_gets(host, "GET /v1/health/service/web", "", 200).text();
     wait_until("the host sees the output of its check", || ensure(health(web).contains("hush"), health(web)));
     assert!(health(other).contains("warning") && !health(other).contains("hush"), "{}", health(other));
+    let check = json!({ "Name": "disk", "TTL": "1h" }).to_string();
+    root_gets(other, "PUT /v1/agent/check/register", &check, 200);
+    root_gets(other, "PUT /v1/agent/check/warn/disk?note=nearly-full", "", 200);
+    let checks = |host| root_gets(host, &format!("GET /v1/health/node/{}", other.name), "", 200).text();
+    wait_until("a host sees its own checks", || ensure(checks(other).contains("nearly-full"), checks(other)));
+    assert!(checks(web).contains("disk") && !checks(web).contains("nearly-full"), "{}", checks(web));
 
     let session: Value = root_gets(web, "PUT /v1/session/create", r#"{"NodeChecks":[]}"#, 200).json();
     let session = session["ID"].as_str().unwrap();

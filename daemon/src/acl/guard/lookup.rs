@@ -28,6 +28,14 @@ pub(in crate::acl) fn with_lookup_rule(mut guard: AclGuard, is_local_lookup: boo
     guard
 }
 
+/// Shows the administrator of an agent the details of all checks that this agent runs.
+pub(in crate::acl) fn with_own_host(mut guard: AclGuard, name: &Arc<str>) -> AclGuard {
+    if let Some(enforcement) = &mut guard.0 {
+        enforcement.own_host = Some(Arc::clone(name));
+    }
+    guard
+}
+
 /// Returns whether the client has no token, and is refused what the anonymous token does not allow.
 pub fn is_enforced_anonymous(guard: &AclGuard) -> bool {
     matches!(&guard.0, Some(Enforcement { token, watch_mode: None, .. }) if token.accessor == ANONYMOUS_ACCESSOR)
@@ -78,6 +86,10 @@ pub fn may_see_check_details(guard: &AclGuard, resource: Resource, name: &str) -
 }
 
 fn hides_details_of(guard: &AclGuard, check: &Check<'_>) -> bool {
+    let own_host = guard.0.as_ref().and_then(|enforcement| enforcement.own_host.as_deref());
+    if own_host.is_some_and(|name| name.eq_ignore_ascii_case(check.node)) {
+        return false;
+    }
     let details = if check.service_id.is_empty() {
         check_details(guard, Resource::Node, check.node)
     } else {

@@ -38,7 +38,7 @@ pub(crate) struct AgentClient {
     pub(crate) address: SocketAddr,
     pub(crate) name: Arc<str>,
     /// Follows from the key that the connection has proved, so a host that takes the name gets none of these grants.
-    pub(crate) token_id: Arc<HostTokenId>,
+    pub(crate) token_id: HostTokenId,
     /// Whether the host has shown that it is alive since the response to its request was polled last.
     pub(crate) has_new_heartbeat: AtomicBool,
     /// Whether the catalog had an unsupported release for the host when it connected. It may have been upgraded since.

@@ -124,7 +124,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let (client, _link_slot) = match find_owner(context, claim).await {
         Ok(Some(KeyOwner::Agent { name, is_too_old })) => {
             let has_new_heartbeat = AtomicBool::new(false);
-            let token_id = HostTokenId::of(&name, &spki_sha256).into();
+            let token_id = HostTokenId::of(&name, &spki_sha256);
             (
                 Client::Agent(
                     AgentClient { address, name, token_id, has_new_heartbeat, was_too_old: is_too_old }.into(),
