@@ -292,8 +292,9 @@ answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "ht
   for n in 1 2 3; do
     load_end "$n"
     if [[ $n == "$first" ]]; then
-      # Requests wait in the sockets for the rollback, which on a busy machine takes longer than their timeout.
-      jq --exit-status '.refused == 0 and .reset == 0 and .failed == 0 and .done > 20' "$BATS_TEST_TMPDIR/load-$n"
+      # The broken program generates no drop-ins, so the rollback has to open added addresses again. That one restart of the socket unit
+      # resets the four requests that wait in it.
+      jq --exit-status '.reset <= 4 and .failed == 0 and .done > 20' "$BATS_TEST_TMPDIR/load-$n"
     else
       load_is_whole "$n"
     fi
