@@ -127,6 +127,11 @@ impl HolderUnit {
         &self.service
     }
 
+    /// Returns whether systemd is stopping this holder unit, or is about to.
+    pub(super) async fn is_being_stopped(&self) -> bool {
+        Service::new(self.name.clone(), self.service.output).state().await.is_being_stopped()
+    }
+
     /// Makes two preparations that the emergency stop does not need: it allows a newer token, and links the runtime directory if its name
     /// has backslashes.
     fn prepare(&self) {

@@ -220,6 +220,11 @@ impl ServiceState {
         self.number("Job") != 0
     }
 
+    /// Returns whether a stop or a restart has begun, or waits for other units.
+    pub(super) fn is_being_stopped(&self) -> bool {
+        self.get("ActiveState") == "deactivating" || (self.is_active() && self.has_job())
+    }
+
     /// Returns whether the service has ended by itself since its last reset, and its `Restart=` applies.
     pub(super) fn has_crashed(&self) -> bool {
         self.get("SubState").starts_with("auto-restart") || self.number("NRestarts") > 0
@@ -332,6 +337,13 @@ mod tests {
         ] {
             assert_eq!(ServiceState::parse(shown).exit_code(has_started), expected, "{shown}");
         }
+    }
+
+    #[test]
+    fn the_job_of_a_start_is_no_stop() {
+        let states = ["deactivating\nJob=7", "active\nJob=7", "active\nJob=", "activating\nJob=7"];
+        let is_being_stopped = |shown| ServiceState::parse(&format!("ActiveState={shown}")).is_being_stopped();
+        assert_eq!(states.map(is_being_stopped), [true, true, false, false]);
     }
 
     #[test]

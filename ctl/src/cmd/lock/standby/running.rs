@@ -85,8 +85,13 @@ impl<'r> Runner<'r> {
         let mut kill_at = None;
         let ending = tokio::select! {
             ended = self.start_and_wait(session) => {
-                self.fail(ended.unwrap_or_else(|error| format!("{error:#}")));
-                Ending::Exited
+                // systemd stops the service first, so its end may be seen before the signal of an operator's stop.
+                if self.holder.is_being_stopped().await {
+                    self.ending_of_signal().await
+                } else {
+                    self.fail(ended.unwrap_or_else(|error| format!("{error:#}")));
+                    Ending::Exited
+                }
             }
             () = stop.recv() => self.ending_of_signal().await,
             health = Box::pin(self.wait_for_decision(session, keys)) => {
