@@ -213,6 +213,10 @@ answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "ht
   on 1 konsulctl ca export >"$BATS_TEST_TMPDIR/ca.pem"
   ip netns exec "$HOSTS_NAME-2" curl --silent --fail --cacert "$BATS_TEST_TMPDIR/ca.pem" "https://10.77.0.1:8501/v1/kv/color?raw&token=$TOKEN" |
     grep --quiet blue
+  # The status would report that only one server has this port.
+  on 1 sed --in-place '/^\[https\]$/,+1d' /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul.service
+  wait_until "the cluster is healthy" 60 is_well
 }
 
 # bats test_tags=gate
@@ -643,8 +647,6 @@ has_heard_three() { on 4 promtool query instant http://localhost:9090 cluster:ko
 # bats test_tags=gate
 @test "when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
   local n commands
-  # An earlier test has opened this port.
-  on 1 sed --in-place '/^\[https\]$/,+1d' /etc/konsul/konsul.toml
   install_prometheus 4
   webhooks_begin 4 "$BATS_TEST_TMPDIR/alerts"
   for n in 1 2 3; do
