@@ -324,7 +324,9 @@ lock_unit() {
 }
 
 @test "after a lost lock, a service is killed, but its ExecStopPost= runs to the end" {
-  lock_unit mounter 'ExecStart=/usr/local/bin/stops-in 600' KillMode=mixed TimeoutStopSec=1h 'ExecStopPost=sh -ec "sleep 3; touch /run/released"'
+  # The holder starts the service again, and that second instance has to stop at once.
+  local start='ExecStart=sh -c "if [ -e /run/released ]; then exec sleep infinity; fi; exec /usr/local/bin/stops-in 600"'
+  lock_unit mounter "$start" KillMode=mixed TimeoutStopSec=1h 'ExecStopPost=sh -ec "sleep 3; touch /run/released"'
   on 1 konsulctl sessions end "$(session_of konsul/locks/mounter)"
   wait_until "the line has ended" 30 on 2 test -e /run/released
   journal_has 2 "is killed" konsul-failover@mounter.service
