@@ -66,7 +66,7 @@ predicts() {
 
 @test "the check has the directories and the limits of the next start, and finds programs that cannot be executed" {
   predicts 'no*cannot write to /srv*' Environment=KONSUL_STORAGE_DATA_DIR=/srv/data
-  predicts 'yes*' Environment=KONSUL_STORAGE_DATA_DIR=/var/cache/konsul/data CacheDirectory=konsul
+  predicts 'yes*' CacheDirectory=konsul
   predicts 'no*LimitAS*' LimitAS=4G
   predicts 'no*not executable*' ExecStartPre=+/absent
   predicts 'no*not executable*' ExecStartPost=/bin/true
