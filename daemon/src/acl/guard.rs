@@ -132,7 +132,7 @@ enum Lookup {
     /// What its token allows.
     ByToken,
     /// All hosts and services that its token does not deny. `own`: the permissions of the token alone.
-    Local { own: Permissions },
+    Local { own: Arc<Permissions> },
     /// What the anonymous token allows. If that is nothing, the client is refused, because an empty list would look like an answer.
     NeedsToken,
 }
@@ -222,7 +222,7 @@ impl AclGuard {
         let Some(Enforcement { token, watch_mode, lookup, .. }) = &self.0 else {
             return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
-        let own = if let Lookup::Local { own } = lookup { own } else { &token.permissions };
+        let own = if let Lookup::Local { own } = lookup { own.as_ref() } else { &token.permissions };
         AgentEnforcedPermissions {
             open: watch_mode.is_some(),
             watched: watch_mode.is_some(),

@@ -20,7 +20,7 @@ pub(in crate::acl) static LOOKUP_PERMISSIONS: LazyLock<Permissions> = LazyLock::
 pub(in crate::acl) fn with_lookup_rule(mut guard: AclGuard, is_local_lookup: bool) -> AclGuard {
     let Some(Enforcement { token, lookup, .. }) = &mut guard.0 else { return guard };
     if is_local_lookup {
-        *lookup = Lookup::Local { own: token.permissions.clone() };
+        *lookup = Lookup::Local { own: Arc::new(token.permissions.clone()) };
         Arc::make_mut(token).permissions.include(&LOOKUP_PERMISSIONS);
     } else if token.accessor == ANONYMOUS_ACCESSOR {
         *lookup = Lookup::NeedsToken;
@@ -74,7 +74,7 @@ fn check_details(guard: &AclGuard, resource: Resource, name: &str) -> CheckDetai
     let own = match lookup {
         _ if token.accessor == ANONYMOUS_ACCESSOR => return CheckDetails::None,
         Lookup::Local { own } if !own.allows(resource, name, Level::Read) => return CheckDetails::None,
-        Lookup::Local { own } => own,
+        Lookup::Local { own } => own.as_ref(),
         Lookup::ByToken | Lookup::NeedsToken => &token.permissions,
     };
     if own.allows_only_lookup(resource, name) { CheckDetails::OfUnitChecks } else { CheckDetails::All }
