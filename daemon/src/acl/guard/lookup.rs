@@ -58,7 +58,7 @@ pub fn may_see_whole_catalog(guard: &AclGuard) -> bool {
     [Resource::Node, Resource::Service].into_iter().all(|kind| token.permissions.allows_reading_tree(kind, b""))
 }
 
-/// Whose details a client sees among the checks of a service or host.
+/// The checks of a service or host for which a client sees the output and definitions.
 #[derive(PartialEq, Eq)]
 enum CheckDetails {
     None,
@@ -67,7 +67,7 @@ enum CheckDetails {
     All,
 }
 
-/// Details take a token, because they contain what an application has answered, and sometimes its secrets.
+/// Details need a token, because they contain what an application has answered, and sometimes its secrets.
 fn check_details(guard: &AclGuard, resource: Resource, name: &str) -> CheckDetails {
     let Some(Enforcement { token, lookup, watch_mode: None, .. }) = &guard.0 else { return CheckDetails::All };
     let name = name.as_bytes();
