@@ -88,6 +88,25 @@ fn assert_data_opens(commit: &str) {
 }
 
 #[test]
+fn an_archive_with_newer_access_control_is_refused_until_the_upgrade_is_finalized() {
+    let newer = Cluster::start(1);
+    let archive = newer.dir.join("backup.kbs");
+    konsulctl::enable_acl(&newer.nodes[0], "");
+    konsulctl::run_ok(&newer.nodes[0], &format!("snapshot save {}", archive.display()));
+    let cluster = Cluster::prepare(Options { nodes: 3, ..Options::static_peers() });
+    cluster.nodes.iter().for_each(|node| install_data("23b1fd5", &node.name, node));
+    cluster.nodes.iter().for_each(Node::start);
+    cluster.wait_healthy();
+
+    let server = &cluster.nodes[0];
+    let restore = format!("snapshot restore {} --allow-cluster-change --no-backup --yes", archive.display());
+    let refusal = konsulctl::run_failing(server, &restore);
+    assert!(refusal.contains("nothing was changed. Run `konsulctl upgrade finalize` first"), "{refusal}");
+    konsulctl::run_ok(server, "upgrade finalize");
+    konsulctl::run_ok(server, &restore);
+}
+
+#[test]
 fn data_of_version_2_opens_with_all_keys() {
     assert_data_opens("30adbb9");
 }

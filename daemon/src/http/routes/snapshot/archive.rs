@@ -527,6 +527,11 @@ async fn plan_restore(
     let now_ms = context.host.clock.wall().as_millis();
     let is_of_other_cluster = *cluster_id != own_cluster_id;
     let acl_plan = AclRestorePlan::decide(&archived, trial.created_ms, &current, is_of_other_cluster, now_ms)?;
+    if acl_plan.inherits() && archived.cluster_version()? > current.cluster_version()? {
+        let text = "the archive has the access control of a newer cluster version; nothing was changed. Run \
+                    `konsulctl upgrade finalize` first";
+        return Err(ApiError::conflict(text.to_owned()));
+    }
     let mut acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
