@@ -10,6 +10,10 @@ pub const DEFAULT_DESTINATION: &str = "/var/lib/konsul-backup";
 /// Response header of `GET /v1/cluster/archive`: [`ArchiveInfo`] as JSON. Programs can store the archive without parsing it.
 pub const ARCHIVE_INFO_HEADER: &str = "X-Konsul-Archive";
 
+/// The distance by which the log jumps ahead for another cluster's archive: more entries than any cluster writes between two archives that
+/// operators still restore.
+pub const INDEX_JUMP_DISTANCE: u64 = 1_000_000;
+
 /// The first bytes of every archive.
 pub const MAGIC: [u8; 8] = *b"KNSLARCH";
 

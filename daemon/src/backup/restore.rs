@@ -9,6 +9,7 @@ use super::restore_changes::{RestoreChanges, RestorePart};
 use super::restore_outcome::{CommitOutcome, UnconfirmedCommit};
 use crate::audit::SuccessRow;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use konsul_api::archive::INDEX_JUMP_DISTANCE;
 use konsul_replication::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
 use konsul_replication::telemetry::{chain, events};
 use konsul_state::{
@@ -20,8 +21,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
-const INDEX_JUMP_DISTANCE: u64 = 1_000_000;
 /// No log reaches this index in thousands of years, so an archive with a greater one is damaged.
 const INDEX_MAX: u64 = 1 << 53;
 /// Bytes of keys and values that one log entry stages.

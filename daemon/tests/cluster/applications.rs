@@ -72,6 +72,24 @@ fn a_directory_keeps_its_files_until_a_rebuilt_cluster_has_their_keys() {
     watch.wait_file("password", "absent");
 }
 
+#[test]
+fn a_directory_follows_a_restore_that_lacks_its_newest_key() {
+    let [lost, rebuilt] = [(); 2].map(|()| Cluster::start(1));
+    let archive = lost.dir.join("backup.kbs");
+    konsulctl::run_ok(&lost.nodes[0], "kv put web/password first");
+    konsulctl::run_ok(&lost.nodes[0], &format!("snapshot save {}", archive.display()));
+    konsulctl::run_ok(&lost.nodes[0], "kv put web/late 1");
+    Watch::start(&lost.nodes[0], &lost.dir, "", &[]).wait_file("late", "1");
+
+    let server = &rebuilt.nodes[0];
+    let watch = Watch::start(server, &lost.dir, "", &[]);
+    watch.wait_log("this one lacks the key");
+    let restore = format!("snapshot restore {} --allow-cluster-change --no-backup --yes", archive.display());
+    konsulctl::run_ok(server, &restore);
+    watch.wait_file("late", "absent");
+    assert_eq!(watch.read("password"), "first");
+}
+
 fn send_ok(host: &Node, token: &str, line: &str, body: &Value) -> Value {
     let reply = send_as(host, token, line, &body.to_string());
     assert_eq!(reply.status, 200, "{reply}");

@@ -17,6 +17,7 @@ use crate::{
 use anyhow::bail;
 use konsul_api::{
     acl::ModeResponse,
+    archive::INDEX_JUMP_DISTANCE,
     kv::{KvEntry, RESTART_TURN_PREFIX},
     text::escape_single_line,
 };
@@ -105,6 +106,12 @@ enum TestEnd {
     Unfinished(Outcome),
 }
 
+/// Returns whether the keys may be those of a cluster that waits for its restore. A restore gives all keys a high index.
+fn is_of_new_cluster(body: &OptionalBody) -> anyhow::Result<bool> {
+    let entries: Vec<KvEntry> = decode_or_default(body)?;
+    Ok(entries.iter().map(|entry| entry.modify_index).min().is_none_or(|lowest| lowest < INDEX_JUMP_DISTANCE))
+}
+
 /// Gives each state of a prefix to a directory and to the command.
 pub(super) struct FileUpdater<'c> {
     prefix: &'c str,
@@ -188,7 +195,7 @@ impl<'c> FileUpdater<'c> {
         })
     }
 
-    /// Refuses to remove a file for another cluster, because one that replaces a lost cluster lacks the keys until its restore.
+    /// Refuses to remove a file for a new cluster, because one that replaces a lost cluster lacks the keys until its restore.
     async fn check_cluster(&mut self, body: &OptionalBody) -> anyhow::Result<()> {
         let Ok(files) = self.files(body) else { return Ok(()) };
         let removed = self.directory.first_removed_by(&files.all);
@@ -199,7 +206,7 @@ impl<'c> FileUpdater<'c> {
             Err(_) => return Ok(()),
         };
         let may_be_rebuilt = match self.directory.cluster() {
-            Some(known) => known != mark,
+            Some(known) => known != mark && is_of_new_cluster(body)?,
             None => files.all.is_empty(),
         };
         if let Some(path) = removed
@@ -234,8 +241,8 @@ impl<'c> FileUpdater<'c> {
             if have_settings_changed {
                 return Ok(());
             }
-            // Only locks have changed. If they cannot be written, the next update reports that.
-            if self.write(files).is_err() {
+            // Only locks have changed, or a restore has brought the keys back. The next update reports a failure.
+            if self.check_cluster(&body).await.and_then(|()| self.write(files)).is_err() {
                 return Ok(());
             }
         }
