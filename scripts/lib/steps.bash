@@ -90,7 +90,7 @@ step_recoveries() { ignored_tests backup_jobs::months own_certificates; }
 # These tests have the time limits that the manual promises, or the default timing of Raft.
 step_quiet() {
   export KONSUL_TEST_QUIET_MACHINE=1 RUST_TEST_THREADS=1
-  long_tests request_path boot_order && ignored_tests request_path newest_log && daemon/tests/clients/run patroni
+  long_tests request_path boot_order && ignored_tests request_path newest_log links::limits && daemon/tests/clients/run patroni
 }
 step_cluster() { run_tests --test short --test long -- cluster:: faults::; }
 

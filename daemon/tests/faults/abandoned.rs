@@ -152,13 +152,14 @@ fn a_write_that_has_waited_in_the_kernel_is_started_only_if_its_input_is_open() 
         let [mut small, mut large] =
             [1, LARGE_BYTES].map(|bytes| half_closed(send(connect(host), &put("gone/half-closed", bytes))));
         waiting.push(Box::new(send(connect(host), &chunked_put("waits/chunked"))));
-        let half_closed_admin = send(admin(), &put("waits/admin", 1));
+        let mut half_closed_admin = send(admin(), &put("waits/admin", 1));
         half_closed_admin.shutdown(Shutdown::Write).unwrap();
-        waiting.push(Box::new(half_closed_admin));
         std::thread::sleep(ABSENCE);
         host.resume();
         waiting.iter_mut().for_each(|stream| assert_served(stream));
         assert_status(&mut small, &[503]);
+        // A Unix socket does not show that it has waited. A busy agent may still give up after it has forwarded the write.
+        assert_status(&mut half_closed_admin, &[200, 504]);
         // An agent has begun to forward a large body, so it does not know the outcome.
         assert_status(&mut large, &[503, 504]);
         assert_nothing_was_started(host, server);

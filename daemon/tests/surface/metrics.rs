@@ -122,8 +122,9 @@ fn index_metrics_grow_on_all_nodes_and_commands_are_counted_on_the_receiving_nod
             let now = node.metric("konsul_raft_applied_index", "")?;
             if now >= before + 9.0 { Ok(()) } else { Err(format!("{before} before, {now} now")) }
         });
-        let (last, committed) =
-            (value(node, "konsul_raft_last_log_index", ""), value(node, "konsul_raft_commit_index", ""));
+        // In this order, because both may grow between the two requests.
+        let committed = value(node, "konsul_raft_commit_index", "");
+        let last = value(node, "konsul_raft_last_log_index", "");
         assert!(committed <= last, "{}: {committed} committed of {last}", node.name);
     }
 }

@@ -13,6 +13,7 @@ const QUERIES_OF_LINK_MAX: u32 = 9_000;
 const QUERIES_OF_CLIENT_MAX: u32 = 8_000;
 
 #[test]
+#[ignore = "its queries delay the heartbeats of the link on a busy machine; scripts/test quiet runs it"]
 fn neither_a_client_nor_its_link_takes_the_blocking_queries_of_others_and_the_status_reports_the_limit() {
     let cluster = hosts(Options { nodes: 3, http: "watches_max = 45000\n", ..Options::default() });
     let [server, agent] = [0, 1].map(|at| &cluster.nodes[at]);
