@@ -100,7 +100,7 @@ fn an_archive_with_newer_access_control_is_refused_until_the_upgrade_is_finalize
 
     let server = &cluster.nodes[0];
     let restore = format!("snapshot restore {} --allow-cluster-change --no-backup --yes", archive.display());
-    let refusal = konsulctl::run_failing(server, &restore);
+    let refusal = String::from_utf8(konsulctl::run(server, &restore).stderr).unwrap();
     assert!(refusal.contains("nothing was changed. Run `konsulctl upgrade finalize` first"), "{refusal}");
     konsulctl::run_ok(server, "upgrade finalize");
     konsulctl::run_ok(server, &restore);
