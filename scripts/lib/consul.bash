@@ -11,9 +11,9 @@ consul_program() { # root of the repository
 
 # Prints the path of the program of etcd. etcdctl and etcdutl are beside it.
 etcd_program() { # root of the repository
-  local tool
-  for tool in etcdctl etcdutl; do debian_program "$1" trixie etcd-client usr/bin/$tool >/dev/null || return; done
-  debian_program "$1" trixie etcd-server usr/bin/etcd
+  debian_program "$1" trixie etcd-client usr/bin/etcdctl >/dev/null &&
+    debian_program "$1" trixie etcd-server usr/bin/etcdutl >/dev/null &&
+    debian_program "$1" trixie etcd-server usr/bin/etcd
 }
 
 # Prints the path of a program, and fetches the package first if necessary.

@@ -162,7 +162,7 @@ join_token_file = "{token_file}"
         seeds = ", ".join(f'"{server.address}:{RPC}"' for server in self.servers)
         for server in self.servers:
             # Hosts on loopback connect from one address, which may try to join 60 times per minute by default.
-            self.configure(server, token, f"join_rate = 0\n[discovery]\nseeds = [{seeds}]\n")
+            self.configure(server, token, f"open = true\njoin_rate = 0\n[discovery]\nseeds = [{seeds}]\n")
             # If a server shared the pages of its program with thousands of agents, it would wait whenever the kernel examines one of them.
             server.command[0] = shutil.copy(server.command[0], server.dir)
 

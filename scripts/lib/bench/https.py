@@ -12,7 +12,8 @@ import urllib.request
 from bench import clusters, measure
 
 OPENSSL = """
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=bench-ca -keyout ca.key -out ca.pem
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=bench-ca -keyout ca.key -out ca.pem \
+  -addext keyUsage=critical,keyCertSign
 openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout node.key -out node.csr
 printf 'subjectAltName=IP:127.0.0.1,DNS:localhost,DNS:server.dc1.consul' >san
 openssl x509 -req -in node.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile san -out node.pem
@@ -37,6 +38,7 @@ def konsul_command(work: str, program: str, ports: list[int]) -> list[str]:
     """Writes the configuration of Konsul, and returns the command that starts it."""
     path = os.path.join(work, "konsul.toml")
     settings = {
+        "cluster.open": True,
         "https.listen": [f"127.0.0.1:{ports[0]}"],
         "http.listen": [f"127.0.0.1:{ports[1]}"],
         "https.cert_file": os.path.join(work, "node.pem"),
