@@ -222,24 +222,24 @@ def has_no_path(d: Difference, paths: str) -> bool:
 KNOWN: dict[str, Condition] = {
     "status, snapshots, events, sessions": lambda d: has_no_path(d, r"(status/|operator/|snapshot|event/|session/|query).*dc=dc2"),
     "Registrations": lambda d: has_no_path(d, "catalog/(de)?register"),
-    "a transaction with other objects": lambda d: asks(d, "txn") and after(d, '"Node"') and statuses(d) == (200, 403),
+    "anything but keys": lambda d: asks(d, "txn") and after(d, '"Node"') and statuses(d) == (200, 403),
     "`/v1/batch`": lambda d: asks(d, "batch") and statuses(d) == (404, 200),
     "`/v1/agent/members?wan`": lambda d: asks(d, "agent/members") and d.in_konsul == ["n1.dc1"],
     "`consul join -wan`": lambda d: asks(d, "agent/join") and statuses(d) == (200, 403) and "only administrators" in d.konsul.body,
     "`X-Cache`": lambda d: asks(d, ".*&cached") and d.where in ("header.x-cache", "header.age"),
-    "always has the index 1": lambda d: asks(d, "query/.*/execute") and d.where == "header.x-consul-index" and d.in_consul == "1",
+    "always has index 1": lambda d: asks(d, "query/.*/execute") and d.where == "header.x-consul-index" and d.in_consul == "1",
     "`ConsistencyLevel`": lambda d: asks(d, "query/.*/execute.stale") and d.where == "body.ConsistencyLevel",
     "`web.service.dc2.dc.consul`": lambda d: asks(d, r"web\.service\.dc2\.dc\.") and "192.0.2.2" in str(d.konsul.body["answer"]),
     "`dc2.consul`": lambda d: asks(d, r"dc2\.consul") and statuses(d) == (3, 0) and not d.konsul.body["answer"],
     "`addr`": lambda d: asks(d, r"\w+\.addr\.nope") and statuses(d) == (0, 3),
-    "additional record": lambda d: asks(d, r"alias\..*SRV") and d.where == "body.additional#elements" and d.in_konsul == d.in_consul[1:],
+    "the SRV answer": lambda d: asks(d, r"alias\..*SRV") and d.where == "body.additional#elements" and d.in_konsul == d.in_consul[1:],
     "reverse lookup": lambda d: asks(d, ".*PTR") and statuses(d) == (2, 5),
 }
 KNOWN_WITHOUT_LEADER: dict[str, Condition] = {
     "`Remote DC has no leader`": lambda d: d.where == "body" and d.consul.status == 500 and "Remote DC has no leader" in d.konsul.body,
     "`Age`": lambda d: asks(d, ".*stale") and d.where == "header.age",
     "`KnownLeader`": lambda d: asks(d, "query/q/execute.stale") and d.where in ("body.KnownLeader", "body.LastContact"),
-    "an empty result": lambda d: asks(d, "query/q/execute$") and statuses(d) == (200, 500) and not d.consul.body["Nodes"],
+    "returns nothing": lambda d: asks(d, "query/q/execute$") and statuses(d) == (200, 500) and not d.consul.body["Nodes"],
 }
 
 
