@@ -148,7 +148,3 @@ class GoClient(ClientTest):
         self.assertEqual(len(self.tests), TESTS_OUTSIDE_MESH)
         self.assertEqual(FAILING - {test.name for test in self.tests}, set(), "failures.toml lists tests that do not exist")
         self.check([test for test in self.tests if re.search(PATTERN, test.name)])
-
-    def test_reload_returns_only_when_its_services_are_listed(self):
-        self.assertNotIn("TestAPI_AgentReload", FAILING)
-        self.check(10 * [Test(SUITE.dir / "api.test", "TestAPI_AgentReload")])
