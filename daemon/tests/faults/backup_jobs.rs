@@ -54,6 +54,16 @@ impl<'n> Host<'n> {
         self.dir.join("backups")
     }
 
+    /// Stores the destination in the cluster, because the doctor looks only at that one.
+    fn store_destination(&self) {
+        let _service = self.start("settings serve");
+        let line = format!("settings set backup.to={} backup.recipient=none", self.destination().display());
+        wait_until("the destination is stored", || {
+            let output = self.run(&line);
+            ensure(output.status.success(), format!("{output:?}"))
+        });
+    }
+
     /// Replaces the destination by a file, in which not even root can create anything.
     pub(crate) fn break_destination(&self) {
         fs::rename(self.destination(), self.dir.join("away")).unwrap();

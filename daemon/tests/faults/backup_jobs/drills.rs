@@ -2,8 +2,7 @@
 
 use super::{Host, SAVE, VERIFY};
 use crate::support::archives::put;
-use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, konsulctl};
 use std::collections::BTreeSet;
 use std::fs;
 
@@ -29,13 +28,7 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
     let [original, copy] = [(); 2].map(|()| Cluster::start_static(1));
     let production = Host::new(&original, &original.nodes[0], "");
     let drill = Host { node: &copy.nodes[0], dir: production.dir.clone() };
-    // The doctor looks only at the destination that the cluster stores.
-    let _settings = production.start("settings serve");
-    wait_until("the destination is stored", || {
-        let to = production.destination();
-        let output = production.run(&format!("settings set backup.to={} backup.recipient=none", to.display()));
-        ensure(output.status.success(), format!("{output:?}"))
-    });
+    production.store_destination();
     run_jobs(&production, 2);
     drill.node.kill9();
     drill.node.wipe();

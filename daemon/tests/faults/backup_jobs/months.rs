@@ -155,6 +155,7 @@ fn a_drill_that_saves_to_the_same_destination_for_a_month_costs_no_archive_and_h
     assert_eq!(days_of(files_of_epoch(&drill, epoch, ".kbs")), expected);
     let log_days = days_of(files_of_epoch(&drill, epoch, ".kls"));
     assert!(matches!(log_days.first(), Some(32 | 33)), "{log_days:?}");
+    drill.store_destination();
     let findings = calendar.run(&drill, "doctor");
     assert!(String::from_utf8_lossy(&findings.stdout).contains("--of-epoch 0 --remove-all"), "{findings:?}");
 }
