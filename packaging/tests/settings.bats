@@ -33,7 +33,7 @@ END
 
 teardown_file() {
   local file
-  for file in "$HOSTS_DIR"/*.pid; do kill "$(<"$file")" || true; done
+  for file in "$HOSTS_DIR"/*.pid; do kill -KILL "$(<"$file")" || true; done
   hosts_down
 }
 
@@ -63,8 +63,8 @@ store_begin() {
     {name: ., credentials: [{accessKey: ., secretKey: "xyzzy-\(.)"}], actions: ["Admin", "Read", "Write", "List"]}]}' "$@" >"$HOSTS_DIR/keys.json"
   mkdir --parents "$HOSTS_DIR/store"
   ip -n "$SWITCH" link set lo up
-  ip netns exec "$SWITCH" "$weed" server -dir="$HOSTS_DIR/store" -ip="$(address 254)" -master.volumeSizeLimitMB=64 -volume.max=30 \
-    -master.telemetry=false -s3 -s3.config="$HOSTS_DIR/keys.json" >"$HOSTS_DIR/store.log" 2>&1 3>&- &
+  ip netns exec "$SWITCH" "$weed" -logtostderr server -dir="$HOSTS_DIR/store" -ip="$(address 254)" -master.volumeSizeLimitMB=64 \
+    -volume.max=30 -master.telemetry=false -s3 -s3.config="$HOSTS_DIR/keys.json" >"$HOSTS_DIR/store.log" 2>&1 3>&- &
   echo $! >"$HOSTS_DIR/store.pid"
   wait_until "the store answers" 120 s3 "$1" "$(endpoint)/"
 }
