@@ -134,6 +134,8 @@ pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     if is_konsul_on_side_ports() {
         paths.extend(list_dir("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
+        // The notifier's copy of the cluster's settings may have the secret of a receiver.
+        paths.extend(list_dir("/var/lib/konsul-notify")?);
         // Only backups made since the migration's state directory was created are deleted. Older ones belong to another cluster.
         let backups = list_dir("/var/lib/konsul-backup")?;
         if let Some(began) = creation_time(&system::state_path("")) {
