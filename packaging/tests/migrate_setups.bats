@@ -8,6 +8,11 @@ load consul
 load migrate_setups
 load "setups/${SETUP:-debian}"
 
+# Without access control, no token can administer Konsul.
+if [[ -z $TOKEN ]]; then
+  for n in $HOSTS; do NAMED+=("$n|administration|consul (snapshot save|reload)"); done
+fi
+
 setup_file() {
   local n
   hosts_up ks

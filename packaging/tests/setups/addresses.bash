@@ -2,7 +2,6 @@
 # shellcheck shell=bash disable=SC2034
 
 HOSTS="1 2"
-NAMED=("2|administration on clients|consul snapshot save")
 
 setup_install() {
   if (($1 == 1)); then

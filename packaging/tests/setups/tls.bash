@@ -49,7 +49,7 @@ setup_fill() {
 deploy_certificate() {
   local name=$HOSTS_DIR/tls/dc1-server-consul-$1
   on 1 dd status=none of=/etc/consul.d/server.pem <"$name.pem" && on 1 dd status=none of=/etc/consul.d/server-key.pem <"$name-key.pem" &&
-    cli 1 reload && [[ $(request 1 "$API/v1/status/leader" --write-out '%{certs}') == *"$(<"$name.pem")"* ]]
+    { cli 1 reload || on 1 systemctl reload konsul; } && [[ $(request 1 "$API/v1/status/leader" --write-out '%{certs}') == *"$(<"$name.pem")"* ]]
 }
 
 setup_observe() {
