@@ -191,8 +191,8 @@ copy_site() {
   tar --list --file="$to/ansible-role-konsul.tar.gz" | grep '^konsul/tasks/main.yml$'
   grep --quiet --fixed-strings "[Agents](../docs/daemon/docs/agents.html) of $FIRST, see [README](../docs/index.html#limits)." "$to/notes.md"
   cat "$SITE/docs/pages.js" "$SITE/docs/search.js" - >"$BATS_TEST_TMPDIR/search.js" \
-    <<<'for (const word of ["glossary", "generator"]) console.log(find(PAGES, word)[0].address)'
-  [[ $(node "$BATS_TEST_TMPDIR/search.js" | xargs) == "daemon/docs/glossary.html man/konsul.service.8.html" ]]
+    <<<'for (const word of ["ansible", "reinstallation"]) console.log(find(PAGES, word)[0].address)'
+  [[ $(node "$BATS_TEST_TMPDIR/search.js" | xargs) == "daemon/docs/ansible.html man/konsul.service.8.html" ]]
 }
 
 @test "every link of the pages leads to a file" {
