@@ -236,21 +236,21 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
 }
 
 @test "a rejected password is tried again when the previous one stops working" {
-  local n drop_in=/run/systemd/system/worker.service.d/password.conf
+  local n serving drop_in=/run/systemd/system/worker.service.d/password.conf
   find_pair
   for n in 2 3; do
     printf second | put_file $n /run/password
     printf '%s\n' '[Service]' 'ExecStartPre=cmp /run/password /etc/worker/settings/mode' | put_file $n $drop_in
     on $n systemctl daemon-reload
   done
-  event
   on 1 konsulctl kv put worker/mode rotated
-  serves_within 15 $STANDBY worker
-  wait_until "the lock records that" 15 eval 'on 1 konsulctl kv get konsul/restarts/worker | grep rejected'
+  wait_until "the change is rejected" 30 eval 'on 1 konsulctl kv get konsul/restarts/worker | grep rejected'
+  # The restart itself fails, so the previous files may be back before the standby can take over.
+  wait_until "a host serves with the previous password" 15 eval 'is_in_dns 2 worker || is_in_dns 3 worker'
+  if is_in_dns 2 worker; then serving=2; else serving=3; fi
   for n in 2 3; do printf rotated | put_file $n /run/password; done
-  event
-  on $STANDBY systemctl restart --no-block worker
-  serves_within 150 $ACTIVE worker
+  on $serving systemctl restart --no-block worker
+  wait_until "the first host serves with the new password" 150 eval 'has_setting $ACTIVE rotated && is_in_dns $ACTIVE worker'
   wait_until "the other host follows" 60 has_setting $STANDBY rotated
   wait_until "the rollout has ended" 60 has_no_rollout
   for n in 2 3; do on $n sh -c "rm $drop_in && systemctl daemon-reload"; done
